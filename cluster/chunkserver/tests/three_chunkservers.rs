@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -222,13 +223,8 @@ struct Client {
 
 impl Client {
     fn new(addresses: &[SocketAddr]) -> Self {
-        Self {
-            callers: addresses
-                .iter()
-                .map(|address| Caller::new(*address, Greeting::default()))
-                .collect(),
-            seq: 0,
-        }
+        let caller = |address: &SocketAddr| Caller::new(*address, Greeting::default());
+        Self { callers: addresses.iter().map(caller).collect(), seq: 0 }
     }
 
     async fn ask(
@@ -256,19 +252,11 @@ impl Client {
                     fence,
                     view: spline_types::View::PLAIN,
                 };
-                let payload = Some(Bytes::copy_from_slice(payload))
-                    .filter(|p| !p.is_empty())
-                    .into_iter()
-                    .collect();
+                let payload =
+                    Vec::from_iter((!payload.is_empty()).then(|| Bytes::copy_from_slice(payload)));
                 let deadline = (Instant::now() + Duration::from_secs(2)).into();
-                let call = caller
-                    .call(
-                        Kind::ChunkRequest,
-                        |level| encode_request(&command, level),
-                        payload,
-                        deadline,
-                    )
-                    .await;
+                let meta = |level| encode_request(&command, level);
+                let call = caller.call(Kind::ChunkRequest, meta, payload, deadline).await;
                 let Ok(frame) = call else { continue };
                 match Reply::decode(&frame.meta).expect("decodes").result {
                     Ok(()) => return Ok(frame.into_payload()),
@@ -286,35 +274,45 @@ fn reserved() -> String {
     spline_harness::ports::free(1).expect("a free port")[0].to_string()
 }
 
-async fn start(dir: &std::path::Path, mds: SocketAddr, listen: &str) -> Chunkserver {
-    start_counting(dir, mds, listen, &mut Registry::default()).await
-}
-
-async fn start_counting(
-    dir: &std::path::Path,
-    mds: SocketAddr,
-    listen: &str,
-    counters: &mut Registry,
-) -> Chunkserver {
-    let config = Config {
+fn config(dir: &Path, mds: SocketAddr, listen: &str) -> Config {
+    Config {
         data_dir: dir.to_owned(),
         listen: listen.into(),
         mds: vec![mds.to_string()],
         spare_chunks: 2,
         ..Config::default()
-    };
+    }
+}
+
+async fn start(dir: &Path, mds: SocketAddr, listen: &str) -> Chunkserver {
+    start_counting(config(dir, mds, listen), &mut Registry::default()).await
+}
+
+async fn start_counting(config: Config, counters: &mut Registry) -> Chunkserver {
     Chunkserver::start(config, counters).await.expect("starts")
+}
+
+/// Starts three chunkservers on new directories.
+async fn start_three(mds: SocketAddr) -> ([tempfile::TempDir; 3], Vec<Chunkserver>) {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("tempdir"));
+    let mut servers = Vec::new();
+    for dir in &dirs {
+        servers.push(start(dir.path(), mds, &reserved()).await);
+    }
+    (dirs, servers)
+}
+
+async fn shut_down(servers: &mut Vec<Chunkserver>) {
+    for server in std::mem::take(servers) {
+        server.shutdown().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn io_fencing_restart_and_a_lost_server() {
     let mds = Mds::new(3);
     let (at, serving) = mds.serve(&reserved()).await;
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
-    let mut servers = Vec::new();
-    for dir in &dirs {
-        servers.push(start(dir.path(), at, &reserved()).await);
-    }
+    let (dirs, mut servers) = start_three(at).await;
     assert_eq!(servers[2].id(), ChunkserverId::new(3));
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
@@ -336,11 +334,8 @@ async fn io_fencing_restart_and_a_lost_server() {
     // The metadata server of another cluster answers and does not name the replicas, which are
     // kept.
     mds.state.lock().expect("test").replaced = Some(0);
-    let end = Instant::now() + PATIENCE;
-    while mds.state.lock().expect("test").replaced < Some(UNWANTED_HEARTBEATS * 3) {
-        assert!(Instant::now() < end, "nobody asks it");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    mds.until("it is asked", |state| state.replaced.filter(|it| *it >= UNWANTED_HEARTBEATS * 3))
+        .await;
     assert_eq!(client.ask(ChunkOp::Read, 1, 99, 7, b"").await.expect("reads"), &b"\0hello\0"[..]);
     mds.state.lock().expect("test").replaced = None;
 
@@ -352,9 +347,7 @@ async fn io_fencing_restart_and_a_lost_server() {
     // The metadata server goes away, and all chunkservers restart. They still serve everything that
     // was acknowledged.
     serving.abort();
-    for server in servers.drain(..) {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
     for (dir, address) in dirs.iter().zip(&addresses) {
         servers.push(start(dir.path(), at, &address.to_string()).await);
     }
@@ -371,15 +364,9 @@ async fn io_fencing_restart_and_a_lost_server() {
     // The copyset's leader removes a deleted volume and reports that.
     mds.state.lock().expect("test").reclaim = Some(5);
     mds.serve(&at.to_string()).await;
-    let end = Instant::now() + PATIENCE;
-    while !mds.state.lock().expect("test").reclaimed {
-        assert!(Instant::now() < end, "the volume was never reclaimed");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    mds.until("the volume is reclaimed", |state| state.reclaimed.then_some(())).await;
     assert_eq!(client.ask(ChunkOp::Read, 9, 0, 1, b"").await, Err(Fault::Fenced));
-    for server in servers {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
     let state = mds.state.lock().expect("test");
     assert_eq!(state.registered_zones, BTreeSet::from([("default".into(), true)]));
     assert_eq!(
@@ -395,11 +382,7 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     let state = || mds.state.lock().expect("test");
     state().grows = true;
     let (at, _serving) = mds.serve(&reserved()).await;
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
-    let mut servers = Vec::new();
-    for dir in &dirs {
-        servers.push(start(dir.path(), at, &reserved()).await);
-    }
+    let (dirs, mut servers) = start_three(at).await;
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
     client.ask(ChunkOp::Write, 1, 0, 5, b"hello").await.expect("writes");
@@ -418,9 +401,7 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     })
     .await;
     state().change = None;
-    for server in servers.drain(..) {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
     state().memberships.clear();
     for (dir, address) in dirs.iter().zip(&addresses) {
         servers.push(start(dir.path(), at, &address.to_string()).await);
@@ -428,9 +409,7 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     let first = mds.until("members are reported", |state| state.memberships.first().cloned()).await;
     assert_eq!(first, [1, 3]);
     assert_eq!(client.ask(ChunkOp::Read, 1, 0, 5, b"").await.expect("reads"), &b"hello"[..]);
-    for server in servers {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
 }
 
 /// After a planned restart, earlier writes need not be replayed.
@@ -448,7 +427,7 @@ async fn a_start_after_a_clean_stop_replays_nothing() {
         server.shutdown().await;
 
         let mut counters = Registry::default();
-        server = start_counting(dir.path(), at, "127.0.0.1:0", &mut counters).await;
+        server = start_counting(config(dir.path(), at, "127.0.0.1:0"), &mut counters).await;
         let mut client = Client::new(&[server.wire_address()]);
         let read = client.ask(ChunkOp::Read, 1, 0, 300_000, b"").await.expect("reads");
         assert!(read.iter().all(|byte| *byte == round));
@@ -468,14 +447,7 @@ async fn another_election_time_than_the_clusters_ends_the_start() {
     let mds = Mds::new(1);
     let (at, serving) = mds.serve(&reserved()).await;
     let dir = tempfile::tempdir().expect("tempdir");
-    let longer = Config {
-        data_dir: dir.path().to_owned(),
-        listen: "127.0.0.1:0".into(),
-        mds: vec![at.to_string()],
-        spare_chunks: 2,
-        election_max_ms: 5000,
-        ..Config::default()
-    };
+    let longer = Config { election_max_ms: 5000, ..config(dir.path(), at, "127.0.0.1:0") };
 
     let start_longer = || async {
         let started = Chunkserver::start(longer.clone(), &mut Registry::default()).await;
@@ -501,11 +473,7 @@ async fn another_election_time_than_the_clusters_ends_the_start() {
 async fn a_lost_chunk_is_copied_from_the_peers() {
     let mds = Mds::new(3);
     let (at, _serving) = mds.serve(&reserved()).await;
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
-    let mut servers = Vec::new();
-    for dir in &dirs {
-        servers.push(start(dir.path(), at, &reserved()).await);
-    }
+    let (dirs, mut servers) = start_three(at).await;
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     let mut client = Client::new(&addresses);
     let mut expected = vec![0; 3 << 20];
@@ -515,9 +483,7 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
         let length = 50_000.min(2_000_000 - at);
         client.ask(ChunkOp::Write, 1, at, length, &vec![7; length as usize]).await.expect("writes");
     }
-    for server in servers.drain(..) {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
     for slab in std::fs::read_dir(dirs[1].path().join("pool")).expect("lists") {
         let slab = slab.expect("entry").path();
         if slab.to_string_lossy().contains("slab-") {
@@ -527,7 +493,7 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     let mut registry = Registry::default();
     for (number, (dir, address)) in dirs.iter().zip(&addresses).enumerate() {
         let counters = if number == 1 { &mut registry } else { &mut Registry::default() };
-        servers.push(start_counting(dir.path(), at, &address.to_string(), counters).await);
+        servers.push(start_counting(config(dir.path(), at, &address.to_string()), counters).await);
     }
 
     // Parts of blocks are written until the replica can serve the chunk.
@@ -555,9 +521,7 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
     assert!(text.contains("spline_chunkserver_lost_chunks_total 1"), "{text}");
-    for server in servers {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
 }
 
 /// Plays chunkserver 1 while it waits for a copy: it has applied nothing new, and has `old` in
@@ -589,7 +553,7 @@ async fn lag(listener: tokio::net::TcpListener, old: Bytes) {
 }
 
 /// Waits until a block is in a slab of this data directory. Returns a function that overwrites it.
-async fn find(dir: &std::path::Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
+async fn find(dir: &Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
     let end = Instant::now() + PATIENCE;
     loop {
         for slab in std::fs::read_dir(dir.join("pool")).expect("lists") {
@@ -615,11 +579,7 @@ async fn versions_of_a_block_with_one_checksum_are_told_apart() {
     assert_eq!(crc32c(&old), crc32c(&new));
     let mds = Mds::new(3);
     let (at, _serving) = mds.serve(&reserved()).await;
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("tempdir")).collect();
-    let mut servers = Vec::new();
-    for dir in &dirs {
-        servers.push(start(dir.path(), at, &reserved()).await);
-    }
+    let (dirs, mut servers) = start_three(at).await;
     let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
     Client::new(&addresses).ask(ChunkOp::Write, 1, 0, 4096, &new).await.expect("writes");
     let mut disks = Vec::new();
@@ -658,9 +618,7 @@ async fn versions_of_a_block_with_one_checksum_are_told_apart() {
         not_yet,
         "the one that lags may still help"
     );
-    for server in servers {
-        server.shutdown().await;
-    }
+    shut_down(&mut servers).await;
 }
 
 /// A process that can no longer write its log ends, and logs the reason.
@@ -690,14 +648,9 @@ async fn a_log_that_fails_ends_the_process() {
         stderr.read_to_string(&mut logs).map(|_| logs)
     });
     let end = Instant::now() + PATIENCE;
-    let address = loop {
-        assert!(Instant::now() < end, "it never registered");
-        let address = mds.state.lock().expect("test").addresses.get(&1).cloned();
-        match address.and_then(|address| address.parse::<SocketAddr>().ok()) {
-            Some(address) => break address,
-            None => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    };
+    let address = mds
+        .until("it has registered", |state| state.addresses.get(&1)?.parse::<SocketAddr>().ok())
+        .await;
     let mut client = Client::new(&[address]);
     client.ask(ChunkOp::Write, 1, 0, 4096, &[1; 4096]).await.expect("writes");
     assert_eq!(mds.state.lock().expect("test").zones, BTreeSet::from(["rack7".into()]));

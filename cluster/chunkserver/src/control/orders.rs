@@ -502,33 +502,18 @@ impl OrderExecutor {
             Operator::ChangeMembers { copyset, add, remove } => {
                 let [add, remove] =
                     [add, remove].map(|ids| ids.into_iter().map(node_of).collect::<Vec<_>>());
-                self.change(
-                    copyset,
-                    Work::Members,
-                    "change members",
-                    move |group: Group| async move { group.change_members(&add, &remove).await },
-                );
+                let change =
+                    move |group: Group| async move { group.change_members(&add, &remove).await };
+                self.change(copyset, Work::Members, "change members", change);
             }
             Operator::Transfer { copyset, to } => {
-                self.change(
-                    copyset,
-                    Work::Members,
-                    "transfer leader",
-                    move |group: Group| async move {
-                        let status = group.status();
-                        let member = status
-                            .voters
-                            .into_iter()
-                            .filter(|voter| chunkserver_of(*voter) == to)
-                            .max();
-                        match member {
-                            Some(member) => group.transfer_leadership(member).await,
-                            None => Err(RaftError::Refused(format!(
-                                "no member there: chunkserver={to}"
-                            ))),
-                        }
-                    },
-                );
+                let transfer = move |group: Group| async move {
+                    let voters = group.status().voters.into_iter();
+                    let member = voters.filter(|voter| chunkserver_of(*voter) == to).max();
+                    let none = || RaftError::Refused(format!("no member there: chunkserver={to}"));
+                    group.transfer_leadership(member.ok_or_else(none)?).await
+                };
+                self.change(copyset, Work::Members, "transfer leader", transfer);
             }
         }
     }

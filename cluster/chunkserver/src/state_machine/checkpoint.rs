@@ -460,6 +460,7 @@ mod tests {
     use crate::store::chunk_map::Slot;
     use spline_types::FenceTag;
 
+    const COPYSET: CopysetId = CopysetId::new(5);
     const ID: ChunkId = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
 
     fn meta() -> Meta {
@@ -508,17 +509,14 @@ mod tests {
         let without_maps = Meta { maps: Maps::new(), ..meta() };
         for (bytes, version, boot) in [(first, 1, Bytes::new()), (second, 2, meta().boot)] {
             let expected = (Meta { boot, ..without_maps.clone() }, version, vec![ID]);
-            assert_eq!(Meta::decode_older(&bytes, CopysetId::new(5)), Ok(expected));
-            assert!(
-                Meta::decode(&bytes, CopysetId::new(5))
-                    .is_err_and(|why| why.contains("not taken over"))
-            );
+            assert_eq!(Meta::decode_older(&bytes, COPYSET), Ok(expected));
+            assert!(Meta::decode(&bytes, COPYSET).is_err_and(|why| why.contains("not taken over")));
         }
     }
 
     #[test]
     fn golden_bytes_of_version_3() {
-        let bytes = meta().encode(CopysetId::new(5), Level::FIRST);
+        let bytes = meta().encode(COPYSET, Level::FIRST);
         let mut present = [0; 33];
         present[1] = 1;
         let sections = [
@@ -529,8 +527,8 @@ mod tests {
         ]
         .concat();
         assert_eq!(bytes, sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]));
-        assert_eq!(Meta::decode(&bytes, CopysetId::new(5)), Ok((meta(), Prefix::default())));
-        assert!(Meta::decode_older(&bytes, CopysetId::new(5)).is_err());
+        assert_eq!(Meta::decode(&bytes, COPYSET), Ok((meta(), Prefix::default())));
+        assert!(Meta::decode_older(&bytes, COPYSET).is_err());
     }
 
     #[test]
@@ -552,8 +550,8 @@ mod tests {
             [7, 6, 5, 0, 0, 0].map(u64::to_le_bytes).as_flattened(),
             b"\x01\0\0\0\x03\0\0\0\0\0\0\0",
         ]);
-        assert_eq!(meta.encode(CopysetId::new(5), Level::FIRST), golden);
-        assert_eq!(Meta::decode(&golden, CopysetId::new(5)), Ok((meta, Prefix::default())));
+        assert_eq!(meta.encode(COPYSET, Level::FIRST), golden);
+        assert_eq!(Meta::decode(&golden, COPYSET), Ok((meta, Prefix::default())));
     }
 
     #[test]
@@ -561,7 +559,7 @@ mod tests {
         let with = |tag| {
             let sections = [1, 0, 0, 0, tag, 0, 0, 0, 3, 0, 0, 0, b'n', b'e', b'w'];
             let bytes = sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]);
-            Meta::decode(&bytes, CopysetId::new(5)).map(|(meta, _)| meta)
+            Meta::decode(&bytes, COPYSET).map(|(meta, _)| meta)
         };
         assert_eq!(with(0x21), Ok(Meta { boot: Bytes::new(), maps: Maps::new(), ..meta() }));
         assert!(with(0x22).is_err_and(|why| why.contains("tag=34")));
@@ -569,37 +567,28 @@ mod tests {
 
     #[test]
     fn damage_and_foreign_files_are_refused() {
-        let bytes = meta().encode(CopysetId::new(5), Level::FIRST);
+        let bytes = meta().encode(COPYSET, Level::FIRST);
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[at] ^= 1;
-            assert!(Meta::decode(&bad, CopysetId::new(5)).is_err(), "byte {at}");
-            assert!(Meta::decode(&bytes[..at], CopysetId::new(5)).is_err(), "cut at {at}");
+            assert!(Meta::decode(&bad, COPYSET).is_err(), "byte {at}");
+            assert!(Meta::decode(&bytes[..at], COPYSET).is_err(), "cut at {at}");
         }
         assert!(Meta::decode(&bytes, CopysetId::new(6)).is_err());
         let mut newer = bytes;
         newer[8] = 9;
-        assert!(
-            Meta::decode(&newer, CopysetId::new(5)).is_err_and(|why| why.contains("version=9"))
-        );
+        assert!(Meta::decode(&newer, COPYSET).is_err_and(|why| why.contains("version=9")));
     }
 
     #[test]
     fn files_are_replaced_whole() {
         let dir = tempfile::tempdir().expect("tempdir");
-        meta().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves");
-        Meta::default().save(dir.path(), CopysetId::new(5), Level::FIRST).expect("saves again");
-        assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), Meta::default());
-        meta()
-            .record(
-                &mut MapFile::default(),
-                &ChunkIndexes::new(),
-                dir.path(),
-                CopysetId::new(5),
-                Level::FIRST,
-            )
-            .expect("records");
-        assert_eq!(Meta::load(dir.path(), CopysetId::new(5)).expect("loads"), meta());
+        meta().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+        Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves again");
+        assert_eq!(Meta::load(dir.path(), COPYSET).expect("loads"), Meta::default());
+        let (mut file, freshness) = (MapFile::default(), ChunkIndexes::new());
+        meta().record(&mut file, &freshness, dir.path(), COPYSET, Level::FIRST).expect("records");
+        assert_eq!(Meta::load(dir.path(), COPYSET).expect("loads"), meta());
         let bytes = fs::read(dir.path().join(FILE_NAME)).expect("reads");
         let golden = b"\x04\0\0\0\x10\0\0\0\x01\0\0\0\0\0\0\0\0\x10\0\0\0\0\0\0";
         assert!(bytes[..bytes.len() - 4].ends_with(golden), "the last section names the map file");

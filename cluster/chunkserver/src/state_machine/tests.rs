@@ -11,9 +11,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ClusterLevel, Epoch, Fault, FenceTag,
-    Seq, Unavailable, VolumeId,
+    Seq, Unavailable, View, VolumeId,
 };
-use std::path::Path;
+use tempfile::TempDir;
 
 const COPYSET: CopysetId = CopysetId::new(4);
 
@@ -21,28 +21,44 @@ struct Replica {
     shared: Arc<Shared>,
     machine: CopysetMachine,
     _running: Running,
+    dir: Arc<TempDir>,
 }
 
 impl Replica {
+    fn new() -> Self {
+        Self::with_capacity(0)
+    }
+
+    fn with_capacity(capacity: u64) -> Self {
+        let dir = Arc::new(tempfile::tempdir().expect("tempdir"));
+        Self::on(Running::open(&dir.path().join("pool"), capacity), dir)
+    }
+
     /// Opens the state in `dir`, as a start does.
-    fn open(dir: &Path) -> Self {
-        Self::with_capacity(dir, 0)
+    fn open(dir: &Arc<TempDir>) -> Self {
+        Self::on(Running::open(&dir.path().join("pool"), 0), Arc::clone(dir))
     }
 
-    fn with_capacity(dir: &Path, capacity: u64) -> Self {
-        Self::on(dir, Running::open(&dir.join("pool"), capacity))
-    }
-
-    fn on(dir: &Path, running: Running) -> Self {
-        if !dir.join(checkpoint::FILE_NAME).exists() {
-            Meta::default().save(dir, COPYSET, Level::FIRST).expect("is created");
+    fn on(running: Running, dir: Arc<TempDir>) -> Self {
+        let path = dir.path();
+        if !path.join(checkpoint::FILE_NAME).exists() {
+            Meta::default().save(path, COPYSET, Level::FIRST).expect("is created");
         }
         let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
-        let found = ReplicaFiles::load(&disk, COPYSET, dir).expect("opens");
+        let found = ReplicaFiles::load(&disk, COPYSET, path).expect("opens");
         disk.slabs.serve(true);
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
-        let shared = Arc::new(Shared::new(COPYSET, dir.to_owned(), found, disk, metrics));
-        Self { machine: CopysetMachine::new(Arc::clone(&shared)), shared, _running: running }
+        let shared = Arc::new(Shared::new(COPYSET, path.to_owned(), found, disk, metrics));
+        Self { machine: CopysetMachine::new(Arc::clone(&shared)), shared, _running: running, dir }
+    }
+
+    /// Stops as after a kill. Returns the directory.
+    fn kill(self) -> Arc<TempDir> {
+        Arc::clone(&self.dir)
+    }
+
+    fn restart(self) -> Self {
+        Self::open(&self.kill())
     }
 
     async fn apply(
@@ -63,12 +79,15 @@ impl Replica {
     }
 
     fn read(&self, chunk: ChunkId, length: u32) -> Vec<u8> {
-        let range = ChunkRange::new(0, length).expect("inside");
-        wait(self.shared.store.read(chunk, range)).expect("reads").into()
+        self.try_read(chunk, 0, length).expect("reads").into()
+    }
+
+    fn try_read(&self, chunk: ChunkId, offset: u32, length: u32) -> Result<Bytes, StoreError> {
+        wait(self.shared.store.read(chunk, ChunkRange::new(offset, length).expect("inside")))
     }
 }
 
-fn at(index: u64) -> LogPosition {
+pub(super) fn at(index: u64) -> LogPosition {
     LogPosition { term: 1, node: 1, index }
 }
 
@@ -76,32 +95,29 @@ fn chunk(volume: u64, index: u32) -> ChunkId {
     ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) }
 }
 
+/// A write of the first session.
+pub(super) fn write_at(chunk: ChunkId, offset: u32, length: u32) -> ChunkCommand {
+    let fence = FenceTag { epoch: Epoch::new(1), seq: Seq::new(1), floor: Seq::new(1) };
+    let range = ChunkRange::new(offset, length).expect("inside");
+    ChunkCommand { copyset: COPYSET, chunk, op: ChunkOp::Write, range, fence, view: View::PLAIN }
+}
+
 fn write(chunk: ChunkId, epoch: u64, seq: u64, floor: u64, length: u32) -> Command {
     let fence = FenceTag { epoch: Epoch::new(epoch), seq: Seq::new(seq), floor: Seq::new(floor) };
-    let range = ChunkRange::new(0, length).expect("inside");
-    Command::Chunk(ChunkCommand {
-        copyset: COPYSET,
-        chunk,
-        op: ChunkOp::Write,
-        range,
-        fence,
-        view: spline_types::View::PLAIN,
-    })
+    Command::Chunk(ChunkCommand { fence, ..write_at(chunk, 0, length) })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_after_a_crash_judges_and_writes_as_the_first_time() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     let dead = Err(Fault::Unavailable(Unavailable::Unreachable));
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 5, 1, 3), b"one").await, Ok(()));
     replica.checkpoint(1).await;
     assert_eq!(replica.apply(2, write(chunk(1, 0), 1, 6, 1, 3), b"two").await, Ok(()));
     assert_eq!(replica.apply(3, write(chunk(1, 0), 1, 8, 8, 4), b"8888").await, Ok(()));
     assert_eq!(replica.apply(4, write(chunk(1, 0), 1, 7, 1, 4), b"late").await, dead);
-    drop(replica);
 
-    let mut replica = Replica::open(dir.path());
+    replica = replica.restart();
     assert_eq!(replica.machine.checkpoint().position, Some(at(1)));
     assert_eq!(replica.machine.checkpoint().membership[..], *b"members");
     // If the fence of entry 3 had survived, entry 2 would be refused here, and this replica would
@@ -114,8 +130,7 @@ async fn replay_after_a_crash_judges_and_writes_as_the_first_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_volume_stays_deleted() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
     assert_eq!(replica.apply(2, Command::DeleteVolume(VolumeId::new(1)), b"").await, Ok(()));
     assert_eq!(replica.apply(3, write(chunk(1, 0), 9, 1, 1, 3), b"two").await, Err(Fault::Fenced));
@@ -144,21 +159,19 @@ async fn copy(from: &Replica, to: &mut Replica, limit: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_is_copied_and_an_interrupted_copy_goes_on() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let mut from = Replica::open(dirs[0].path());
+    let mut from = Replica::new();
     for index in 0..3 {
         let command = write(chunk(1, index), 2, 10, 10, 5);
         assert_eq!(from.apply(u64::from(index), command, b"hello").await, Ok(()));
     }
     from.checkpoint(2).await;
 
-    let mut to = Replica::open(dirs[1].path());
+    let mut to = Replica::new();
     assert_eq!(to.apply(0, write(chunk(1, 0), 2, 10, 10, 5), b"hello").await, Ok(()));
     assert_eq!(to.apply(1, write(chunk(7, 7), 1, 1, 1, 4), b"gone").await, Ok(()));
     assert_eq!(copy(&from, &mut to, 1).await, 2, "one chunk is there already");
     assert!(to.shared.store.has(chunk(7, 7)), "nothing living is touched before the end");
-    drop(to);
-    let mut to = Replica::open(dirs[1].path());
+    to = to.restart();
     assert_eq!(
         copy(&from, &mut to, 9).await,
         2,
@@ -168,8 +181,7 @@ async fn a_replica_is_copied_and_an_interrupted_copy_goes_on() {
     let checkpoint = from.machine.checkpoint();
     to.machine.installed(checkpoint.clone()).await.expect("is installed");
 
-    drop(to);
-    let mut to = Replica::open(dirs[1].path());
+    to = to.restart();
     assert_eq!(to.machine.checkpoint(), checkpoint);
     for index in 0..3 {
         assert_eq!(to.read(chunk(1, index), 6), b"hello\0");
@@ -184,9 +196,8 @@ async fn a_replica_is_copied_and_an_interrupted_copy_goes_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let mut from = Replica::open(dirs[0].path());
-    let mut to = Replica::open(dirs[1].path());
+    let mut from = Replica::new();
+    let mut to = Replica::new();
     for (index, volume) in [(1, 1), (2, 1), (3, 2)] {
         let command = write(chunk(volume, index as u32), 2, index, 1, 5);
         assert_eq!(from.apply(index, command, b"hello").await, Ok(()));
@@ -211,17 +222,16 @@ async fn old_entries_that_are_applied_while_a_copy_arrives_do_not_spoil_it() {
             assert_eq!(to.read(id, 6), b"hello\0", "{id} {again}");
         }
         assert_eq!(to.shared.store.present(), from.shared.store.present());
-        drop(to);
-        to = Replica::open(dirs[1].path());
+        to = to.restart();
     }
     assert_eq!(to.apply(7, write(chunk(1, 1), 2, 7, 1, 5), b"newer").await, Ok(()));
-    assert!(!dirs[1].path().join(transfer::receiver::FILE_NAME).exists(), "nothing is left over");
+    assert!(!to.dir.path().join(transfer::receiver::FILE_NAME).exists(), "nothing is left over");
 }
 
-/// Makes two replicas in `dirs`. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere
-/// they differ. The first one has a checkpoint at entry 6.
-async fn unequal(dirs: [&Path; 2]) -> [Replica; 2] {
-    let [mut from, mut to] = dirs.map(Replica::open);
+/// Makes two replicas. Up to entry 2 they are equal in chunk 1 of volume 1; elsewhere they differ.
+/// The first one has a checkpoint at entry 6.
+async fn unequal() -> [Replica; 2] {
+    let [mut from, mut to] = [Replica::new(), Replica::new()];
     for replica in [&mut from, &mut to] {
         assert_eq!(replica.apply(1, write(chunk(1, 0), 2, 1, 1, 5), b"older").await, Ok(()));
         assert_eq!(replica.apply(2, write(chunk(1, 1), 2, 2, 1, 5), b"equal").await, Ok(()));
@@ -244,8 +254,7 @@ fn equals(from: &Replica, to: &Replica) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_that_another_replaced_is_not_installed() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
+    let [from, mut to] = unequal().await;
     to.checkpoint(3).await;
     assert_eq!(copy(&from, &mut to, 9).await, 2);
     let (before, present) = (to.machine.checkpoint(), to.shared.store.present());
@@ -261,17 +270,14 @@ async fn a_transfer_that_another_replaced_is_not_installed() {
         assert_eq!(to.shared.store.present(), present);
         assert_eq!(to.machine.checkpoint(), before);
         assert_eq!(to.read(chunk(1, 1), 5), b"equal");
-        drop(to);
-        to = Replica::open(dirs[1].path());
+        to = to.restart();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_is_adopted_whole_or_not_at_all() {
     for is_saved in [false, true] {
-        let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-        let dir = dirs[1].path();
-        let [from, mut to] = unequal([dirs[0].path(), dir]).await;
+        let [from, mut to] = unequal().await;
         to.checkpoint(3).await;
         let before = (to.machine.checkpoint(), to.shared.store.present());
         assert_eq!(copy(&from, &mut to, 9).await, 2);
@@ -282,11 +288,10 @@ async fn a_transfer_is_adopted_whole_or_not_at_all() {
             let Checkpoint { position, membership } = from.machine.checkpoint();
             let meta =
                 Meta { position, membership, fence: staged.fence.clone(), maps, boot: boot_id() };
-            meta.save(dir, COPYSET, Level::FIRST).expect("saves");
+            meta.save(to.dir.path(), COPYSET, Level::FIRST).expect("saves");
         }
-        drop(to);
         for _ in 0..2 {
-            let to = Replica::open(dir);
+            to = to.restart();
             if is_saved {
                 equals(&from, &to);
             } else {
@@ -298,8 +303,7 @@ async fn a_transfer_is_adopted_whole_or_not_at_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_pieces_that_differ_are_copied() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let [mut from, mut to] = [0, 1].map(|i| Replica::open(dirs[i].path()));
+    let [mut from, mut to] = [Replica::new(), Replica::new()];
     for replica in [&mut from, &mut to] {
         let whole = write(chunk(1, 0), 1, 1, 1, 16 << 20);
         assert_eq!(replica.apply(1, whole, vec![7; 16 << 20].leak()).await, Ok(()));
@@ -316,8 +320,7 @@ async fn only_pieces_that_differ_are_copied() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_that_ends_after_a_transfer_came_does_not_go_back_behind_it() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
+    let [from, mut to] = unequal().await;
     let job = to.machine.begin_checkpoint();
     assert_eq!(copy(&from, &mut to, 9).await, 2);
     to.machine.installed(from.machine.checkpoint()).await.expect("is installed");
@@ -325,15 +328,13 @@ async fn a_checkpoint_that_ends_after_a_transfer_came_does_not_go_back_behind_it
     job.run(old).await.expect("ends");
     for _ in 0..2 {
         equals(&from, &to);
-        drop(to);
-        to = Replica::open(dirs[1].path());
+        to = to.restart();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_that_the_log_has_overtaken_lets_go_of_its_chunks() {
-    let dirs = [0; 2].map(|_| tempfile::tempdir().expect("tempdir"));
-    let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
+    let [from, mut to] = unequal().await;
     assert_eq!(to.apply(5, write(chunk(1, 0), 2, 5, 1, 5), b"newer").await, Ok(()));
     let (_, mut source) = from.machine.snapshot_source().expect("source");
     let mut sink = to.machine.snapshot_sink().expect("sink");
@@ -351,8 +352,7 @@ async fn a_transfer_that_the_log_has_overtaken_lets_go_of_its_chunks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_is_deleted_during_a_checkpoint_gives_all_space_back() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
     assert_eq!(replica.apply(2, Command::DeleteVolume(VolumeId::new(1)), b"").await, Ok(()));
     let _unfinished = replica.machine.begin_checkpoint();
@@ -363,8 +363,7 @@ async fn a_replica_that_is_deleted_during_a_checkpoint_gives_all_space_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_makes_apply_wait_and_not_differ() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::with_capacity(dir.path(), 16 << 20);
+    let mut replica = Replica::with_capacity(16 << 20);
     let whole = write(chunk(1, 0), 1, 1, 1, 16 << 20);
     assert_eq!(replica.apply(1, whole, vec![1; 16 << 20].leak()).await, Ok(()));
     let shared = Arc::clone(&replica.shared);
@@ -383,8 +382,7 @@ async fn a_full_disk_makes_apply_wait_and_not_differ() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_ends_before_an_entry_whose_space_only_a_checkpoint_frees() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::with_capacity(dir.path(), 16 << 20);
+    let mut replica = Replica::with_capacity(16 << 20);
     let whole = write(chunk(1, 0), 1, 1, 1, 16 << 20);
     assert_eq!(replica.apply(1, whole, vec![1; 16 << 20].leak()).await, Ok(()));
     let batch = [
@@ -407,49 +405,42 @@ fn location_of(replica: &Replica, chunk: ChunkId) -> (std::path::PathBuf, u64) {
 }
 
 fn discard(chunk: ChunkId, seq: u64, offset: u32, length: u32) -> Command {
-    let Command::Chunk(command) = write(chunk, 1, seq, 1, 0) else { unreachable!("a write") };
-    let range = ChunkRange::new(offset, length).expect("inside");
-    Command::Chunk(ChunkCommand { op: ChunkOp::Discard, range, ..command })
+    let mut command = ChunkCommand { op: ChunkOp::Discard, ..write_at(chunk, offset, length) };
+    command.fence.seq = Seq::new(seq);
+    Command::Chunk(command)
 }
 
 static BLOCK: [u8; 4096] = [5; 4096];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_whose_slab_is_gone_is_damaged_and_not_zeros() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     for (index, id) in [(1, chunk(1, 0)), (2, chunk(1, 1)), (3, chunk(2, 0))] {
         assert_eq!(replica.apply(index, write(id, 1, index, 1, 4096), &BLOCK).await, Ok(()));
     }
     replica.checkpoint(3).await;
     let (slab, _) = location_of(&replica, chunk(1, 0));
-    drop(replica);
+    let dir = replica.kill();
     std::fs::remove_file(slab).expect("is there");
 
+    let is_corrupt = |error| matches!(error, StoreError::Corrupt { .. });
     let mut index = 3;
     for again in 0..3 {
-        let mut replica = Replica::open(dir.path());
-        let read = |id, offset, length| {
-            let range = ChunkRange::new(offset, length).expect("inside");
-            wait(replica.shared.store.read(id, range))
-        };
-        assert!(matches!(read(chunk(1, 1), 0, 10), Err(StoreError::Corrupt { .. })), "{again}");
-        assert!(matches!(read(chunk(1, 0), 100, 10), Err(StoreError::Corrupt { .. })), "{again}");
+        let mut replica = Replica::open(&dir);
+        assert!(replica.try_read(chunk(1, 1), 0, 10).is_err_and(is_corrupt), "{again}");
+        assert!(replica.try_read(chunk(1, 0), 100, 10).is_err_and(is_corrupt), "{again}");
         // Writing a part of a block does not make the rest of it zeros.
         index += 1;
         assert_eq!(replica.apply(index, write(chunk(1, 0), 1, index, 1, 3), b"new").await, Ok(()));
-        let read = |id, offset, length| {
-            let range = ChunkRange::new(offset, length).expect("inside");
-            wait(replica.shared.store.read(id, range))
-        };
-        assert!(matches!(read(chunk(1, 0), 0, 10), Err(StoreError::Corrupt { .. })), "{again}");
-        assert_eq!(read(chunk(1, 0), 8192, 10).expect("was never written")[..], [0; 10], "{again}");
+        assert!(replica.try_read(chunk(1, 0), 0, 10).is_err_and(is_corrupt), "{again}");
+        let hole = replica.try_read(chunk(1, 0), 8192, 10).expect("was never written");
+        assert_eq!(hole[..], [0; 10], "{again}");
         if again == 1 {
             replica.checkpoint(index).await;
         }
     }
 
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::open(&dir);
     assert_eq!(replica.apply(9, write(chunk(1, 0), 1, 9, 1, 4096), &BLOCK).await, Ok(()));
     assert_eq!(replica.read(chunk(1, 0), 4096), BLOCK, "written whole");
     assert_eq!(replica.apply(10, Command::DeleteVolume(VolumeId::new(1)), b"").await, Ok(()));
@@ -460,8 +451,7 @@ async fn a_chunk_whose_slab_is_gone_is_damaged_and_not_zeros() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     let ids = [chunk(1, 0), chunk(1, 1), chunk(2, 0)];
     for (index, id) in (1..).zip(ids) {
         assert_eq!(replica.apply(index, write(id, 1, index, 1, 4096), &BLOCK).await, Ok(()));
@@ -492,8 +482,7 @@ async fn a_chunk_that_was_discarded_since_the_checkpoint_is_not_missed() {
             );
         }
 
-        drop(replica);
-        replica = Replica::open(dir.path());
+        replica = replica.restart();
     }
 }
 
@@ -503,8 +492,7 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
     // The bit flips before a part of the block is written, after that, or before the first such
     // write of the replay.
     for when in 0..3 {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let mut replica = Replica::open(dir.path());
+        let mut replica = Replica::new();
         replica.shared.replay_until.store(0, Ordering::Release);
         let ids = [chunk(1, 0), chunk(1, 1)];
         for (index, id) in (1..).zip(ids) {
@@ -517,19 +505,16 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
             file.expect("opens").write_all_at(&[4], at + 100).expect("flips");
         };
         let parts = [
-            (3, write(ids[0], 1, 3, 1, 3)),
-            (4, write(ids[1], 1, 4, 1, 3)),
-            (5, write(ids[0], 1, 5, 1, 2)),
+            (3, write(ids[0], 1, 3, 1, 3), "new"),
+            (4, write(ids[1], 1, 4, 1, 3), "new"),
+            (5, write(ids[0], 1, 5, 1, 2), "ne"),
         ];
         if when != 1 {
             flip();
         }
         if when != 2 {
-            for (index, part) in parts {
-                assert_eq!(
-                    replica.apply(index, part, &b"new"[..if index == 5 { 2 } else { 3 }]).await,
-                    Ok(())
-                );
+            for (index, part, text) in parts {
+                assert_eq!(replica.apply(index, part, text.as_bytes()).await, Ok(()));
             }
         }
         if when == 1 {
@@ -537,17 +522,12 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
             flip();
         }
         for again in 0..3 {
-            drop(replica);
-            replica = Replica::open(dir.path());
+            replica = replica.restart();
             replica.shared.replay_until.store(5, Ordering::Release);
-            for (index, part) in parts {
-                assert_eq!(
-                    replica.apply(index, part, &b"new"[..if index == 5 { 2 } else { 3 }]).await,
-                    Ok(())
-                );
+            for (index, part, text) in parts {
+                assert_eq!(replica.apply(index, part, text.as_bytes()).await, Ok(()));
             }
-            let range = ChunkRange::new(0, 4096).expect("inside");
-            let read = wait(replica.shared.store.read(ids[0], range));
+            let read = replica.try_read(ids[0], 0, 4096);
             assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{when} {again}: {read:?}");
             assert_eq!(replica.read(ids[1], 4)[..], *b"new\x05", "the other is sound");
             if again == 1 {
@@ -560,21 +540,18 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
 /// The runtime has a single thread. A write that blocked it would stop everything else.
 #[tokio::test]
 async fn a_write_that_is_held_up_holds_up_nobody_else() {
-    let (dir, (open, is_open)) =
-        (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
+    let dir = Arc::new(tempfile::tempdir().expect("tempdir"));
+    let (open, is_open) = tokio::sync::watch::channel(true);
     let faults = move |access: spline_disk::Access| {
         let mut is_open = is_open.clone();
         async move {
-            is_open
-                .wait_for(|is_open| *is_open)
-                .await
-                .map(|_| access.bytes)
-                .map_err(io::Error::other)
+            is_open.wait_for(|is_open| *is_open).await.map_err(io::Error::other)?;
+            Ok(access.bytes)
         }
     };
     let running =
         Running::on(opened(&dir.path().join("pool"), 1, 0), |queue| queue.with_faults(faults));
-    let mut replica = Replica::on(dir.path(), running);
+    let mut replica = Replica::on(running, dir);
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 4096), &BLOCK).await, Ok(()));
     replica.checkpoint(1).await;
 
@@ -597,12 +574,11 @@ async fn a_write_that_is_held_up_holds_up_nobody_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anything_is_applied() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let mut replica = Replica::open(dir.path());
+    let mut replica = Replica::new();
     replica.shared.replay_until.store(0, Ordering::Release);
     assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
     replica.checkpoint(1).await;
-    drop(replica);
+    let dir = replica.kill();
     let load = || Meta::load(dir.path(), COPYSET).expect("loads");
     let marked = load();
     assert_ne!(marked.boot, checkpoint::plain_boot_id());
@@ -610,7 +586,7 @@ async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anythin
         .save(dir.path(), COPYSET, Level::FIRST)
         .expect("saves");
 
-    let replica = Replica::open(dir.path());
+    let replica = Replica::open(&dir);
     assert_eq!((load(), replica.shared.replay), (marked, Merge::Kept));
     assert_eq!(
         (replica.read(chunk(1, 0), 3), replica.shared.store.disk().slabs.usage().used),
@@ -620,8 +596,7 @@ async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anythin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_that_has_room_shortens_the_log_however_long_it_takes() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let replica = Replica::open(dir.path());
+    let replica = Replica::new();
     let disk = replica.shared.store.disk();
     assert!(!disk.shortens_log());
     let checkpointing = disk.checkpointing();
@@ -637,13 +612,12 @@ async fn a_checkpoint_that_has_room_shortens_the_log_however_long_it_takes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sender_that_was_restarted_or_copied_still_knows_what_is_unchanged() {
     for is_copied in [false, true] {
-        let dirs = [0; 3].map(|_| tempfile::tempdir().expect("tempdir"));
-        let [from, mut to] = unequal([dirs[0].path(), dirs[1].path()]).await;
-        let mut third = Replica::open(dirs[2].path());
+        let [from, mut to] = unequal().await;
+        let mut third = Replica::new();
         assert_eq!(copy(&from, &mut third, usize::MAX).await, 3);
         third.machine.installed(from.machine.checkpoint()).await.expect("installs");
-        drop((from, third));
-        let from = Replica::open(dirs[if is_copied { 2 } else { 0 }].path());
+        let dirs = [from, third].map(Replica::kill);
+        let from = Replica::open(&dirs[usize::from(is_copied)]);
         assert_eq!(copy(&from, &mut to, usize::MAX).await, 2, "is_copied={is_copied}");
     }
 }

@@ -6,6 +6,7 @@ use crate::server::Server;
 use crate::{alone, runtime, until};
 use bytes::Bytes;
 use spline_chunkserver::replica::copyset::{Copyset, Outcome};
+use spline_chunkserver::state_machine::command::Command;
 use spline_chunkserver::store::chunk::Proof;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
@@ -58,6 +59,10 @@ async fn read(copyset: &Copyset, view: View, at: u32) -> Result<u8, Fault> {
     Ok(ask(copyset, command(ChunkOp::Read, view, at), &[]).await?[0])
 }
 
+async fn roll_back(copyset: &Copyset, snapshot: u64, epoch: u64, era: u64) -> Result<(), Fault> {
+    copyset.roll_back(chunk(0).volume, Era::new(snapshot), Epoch::new(epoch), Era::new(era)).await
+}
+
 /// The changed and the filled eighths of the only chunk.
 async fn changes(copyset: &Copyset, of: u64, base: u64) -> Result<(u8, u8), Fault> {
     let answer =
@@ -77,10 +82,7 @@ fn no_late_write_gets_into_a_snapshot_that_was_read_or_compared() {
         write(copyset, era(2), 2 * PART, 3).await.expect("writes");
         assert_eq!(changes(copyset, 3, 2).await, Ok((0b10, 0b11)));
         assert_eq!(server.metrics.seals.get(), 3);
-        copyset
-            .roll_back(chunk(0).volume, Era::new(2), Epoch::new(2), Era::new(4))
-            .await
-            .expect("rolls back");
+        roll_back(copyset, 2, 2, 4).await.expect("rolls back");
         assert_eq!(changes(copyset, 4, 3).await, Ok((0b10, 0b01)));
         assert_eq!(write(copyset, era(3), 0, 4).await, Err(Fault::Fenced));
     });
@@ -112,10 +114,7 @@ fn a_diff_has_the_blocks_of_all_eras_between_and_eighths_after_a_rollback() {
         assert_eq!(diff(copyset, 6, 2).await, Ok((vec![1, 2, 3], false)));
         assert_eq!(diff(copyset, 4, 3).await, Err(GONE));
 
-        copyset
-            .roll_back(volume, Era::new(4), Epoch::new(2), Era::new(7))
-            .await
-            .expect("rolls back");
+        roll_back(copyset, 4, 2, 7).await.expect("rolls back");
         assert_eq!(diff(copyset, 7, 6).await, Ok((vec![0, 1, 2, 3], true)));
     });
 }
@@ -125,21 +124,14 @@ fn a_diff_has_the_blocks_of_all_eras_between_and_eighths_after_a_rollback() {
 #[test]
 fn changes_are_not_forgotten_in_a_rollback_to_before_a_flatten() {
     with_a_server(async |_, copyset| {
-        let volume = chunk(0).volume;
         write(copyset, era(2), 0, 1).await.expect("writes");
-        copyset
-            .roll_back(volume, Era::new(1), Epoch::new(2), Era::new(3))
-            .await
-            .expect("rolls back");
+        roll_back(copyset, 1, 2, 3).await.expect("rolls back");
         let mut layered = command(ChunkOp::Write, View { layered: true, ..era(3) }, 40 * BLOCK);
         layered.fence.epoch = Epoch::new(2);
         copyset.execute(layered, vec![2; BLOCK as usize].into()).await.expect("writes");
         assert_eq!(changes(copyset, 3, 2).await.map(|(changed, _)| changed & 1), Ok(1));
 
-        copyset
-            .roll_back(volume, Era::new(2), Epoch::new(3), Era::new(4))
-            .await
-            .expect("rolls back");
+        roll_back(copyset, 2, 3, 4).await.expect("rolls back");
         assert!(diff(copyset, 4, 3).await.is_ok_and(|(blocks, _)| blocks.contains(&0)));
     });
 }
@@ -199,17 +191,8 @@ fn space_comes_back_in_an_idle_copyset_and_the_snapshot_is_gone() {
         until("free slots", async || store.disk().slabs.usage().used == 2 * part).await;
         assert_eq!(read(copyset, snapshot(1), 0).await, Err(GONE));
         assert_eq!(changes(copyset, 1, 0).await, Err(GONE));
-        assert_eq!(
-            copyset.roll_back(volume, Era::FIRST, Epoch::new(2), Era::new(3)).await,
-            Err(GONE)
-        );
-        copyset
-            .propose(
-                spline_chunkserver::state_machine::command::Command::DeleteVolume(volume),
-                Bytes::new(),
-            )
-            .await
-            .expect("deletes");
+        assert_eq!(roll_back(copyset, Era::FIRST.get(), 2, 3).await, Err(GONE));
+        copyset.propose(Command::DeleteVolume(volume), Bytes::new()).await.expect("deletes");
         assert_eq!(read(copyset, snapshot(2), 0).await, Err(GONE));
     });
 }
@@ -283,12 +266,8 @@ fn damage_in_a_shared_slot_is_found_and_repaired_for_each_map() {
             store.get(chunk(0)).expect("exists").map().slots().next().expect("has one");
         let slab = store.disk().slabs.find(slot).expect("is there");
         store.disk().io.flush().await.expect("flushes");
-        std::fs::File::options()
-            .write(true)
-            .open(slab.path())
-            .expect("opens")
-            .write_all_at(&[9], slab.data_at(slot))
-            .expect("flips");
+        let file = std::fs::File::options().write(true).open(slab.path()).expect("opens");
+        file.write_all_at(&[9], slab.data_at(slot)).expect("flips");
         write(copyset, era(2), PART, 2).await.expect("shares the slot");
         write(copyset, era(3), BLOCK, 3).await.expect("makes it a base");
         let (block, maps) = (part as u32 * PART / BLOCK, store.keys());

@@ -1,8 +1,8 @@
 //! Split parts and their merges, at moments that random runs seldom hit.
 
 use crate::change::{Change, Entry, chunk, window};
-use crate::replica::{COPYSET, Replica, position};
-use crate::{PATIENCE, alone, runtime, until};
+use crate::replica::{COPYSET, Replica, position, with_a_replica};
+use crate::{PATIENCE, until};
 use bytes::Bytes;
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
 use spline_chunkserver::store::chunk::Proof;
@@ -19,34 +19,19 @@ use std::time::Duration;
 
 const HALF: u32 = BLOCK / 2;
 
-fn with_a_replica(test: impl AsyncFnOnce(Replica)) {
-    let (_alone, dir) = (alone(), Replica::directory());
-    runtime().block_on(async { test(Replica::open(dir.path()).await).await });
-}
-
-async fn apply(replica: &mut Replica, entry: Entry) {
-    replica.log(&[entry]).await;
-    replica.apply(replica.logged).await;
-}
-
 async fn write(replica: &mut Replica, era: u64, at: u32, length: u32, byte: u8) {
     let change = Change::write(at, length, byte);
     let mut command = change.command(COPYSET);
     command.view.era = Era::new(era);
-    apply(replica, Entry { payload: change.payload, ..Command::Chunk(command).into() }).await;
+    replica.commit(Entry { payload: change.payload, ..Command::Chunk(command).into() }).await;
 }
 
 /// A change without data, from the start of a part of a chunk on.
 fn command(era: u64, number: usize, op: ChunkOp, part: u32, length: u32) -> ChunkCommand {
     let range = ChunkRange::new(part * PART, length).expect("inside");
     let view = View { era: Era::new(era), ..View::PLAIN };
-    ChunkCommand {
-        chunk: chunk(number),
-        op,
-        range,
-        view,
-        ..Change::write(0, 0, 0).command(COPYSET)
-    }
+    let base = Change::write(0, 0, 0).command(COPYSET);
+    ChunkCommand { chunk: chunk(number), op, range, view, ..base }
 }
 
 /// Fills the first part with ones. The log does not name its slot.
@@ -59,7 +44,7 @@ async fn fill(replica: &mut Replica, era: u64) {
 async fn keep_only(replica: &mut Replica, before: u64, eras: &[u64]) {
     let list = Command::Living { volume: chunk(0).volume, before: Era::new(before) };
     let eras: Vec<_> = eras.iter().copied().map(Era::new).collect();
-    apply(replica, Entry { payload: encode_eras(&eras), ..list.into() }).await;
+    replica.commit(Entry { payload: encode_eras(&eras), ..list.into() }).await;
 }
 
 /// Splits the first part in era 2. No other map names its base.
@@ -78,7 +63,7 @@ fn zeros(number: usize, part: u32, length: u32) -> Entry {
 /// Splits parts until the disk has only `free` slots. Returns what holds their bases.
 async fn split_beside_transfer(replica: &mut Replica, free: u32) -> Arc<Chunk> {
     let parts = PARTS as u32;
-    apply(replica, zeros(0, 0, parts * PART)).await;
+    replica.commit(zeros(0, 0, parts * PART)).await;
     let living = replica.shared.store.get(chunk(0)).expect("exists");
     let held = replica.shared.store.fork(&living, living.key());
 
@@ -98,10 +83,6 @@ fn first_part() -> usize {
 
 fn layout(replica: &Replica) -> Layout {
     replica.shared.store.get(chunk(0)).expect("exists").layout(first_part())
-}
-
-fn used(replica: &Replica) -> u64 {
-    replica.slabs().usage().used / u64::from(PART)
 }
 
 #[test]
@@ -136,13 +117,16 @@ fn a_merge_frees_its_slot_only_with_the_next_checkpoint() {
         for _ in 0..2 {
             assert_eq!(replica.shared.store.usage()[0].1, 2 * u64::from(PART));
             assert_eq!((merge(&replica).await, layout(&replica).is_split()), (None, false));
-            assert_eq!((used(&replica), replica.read(0).expect("reads")), (2, content.clone()));
+            assert_eq!(
+                (replica.used_slots(), replica.read(0).expect("reads")),
+                (2, content.clone())
+            );
             replica = replica.restart().await;
         }
 
         merge(&replica).await;
         replica.checkpoint().await.expect("is durable");
-        assert_eq!(used(&replica), 1);
+        assert_eq!(replica.used_slots(), 1);
         assert_eq!(replica.restart().await.read(0).expect("reads"), content);
     });
 }
@@ -222,18 +206,15 @@ fn a_merge_follows_a_write_that_leaves_the_base() {
         let (volume, epoch) =
             (chunk(0).volume, Change::write(0, 0, 0).command(COPYSET).fence.epoch.next());
         let epoch = epoch.expect("is small");
-        apply(
-            &mut replica,
-            Command::RollBack { volume, snapshot: Era::FIRST, epoch, era: Era::new(3) }.into(),
-        )
-        .await;
+        let roll_back = Command::RollBack { volume, snapshot: Era::FIRST, epoch, era: Era::new(3) };
+        replica.commit(roll_back).await;
         keep_only(&mut replica, 3, &[2]).await;
         replica.checkpoint().await.expect("is durable");
-        assert_eq!((merge(&replica).await, used(&replica)), (None, 3), "both need block 0");
+        assert_eq!((merge(&replica).await, replica.used_slots()), (None, 3), "both need block 0");
 
         let mut command = command(3, 0, ChunkOp::Discard, first_part() as u32, PART);
         command.fence.epoch = epoch;
-        apply(&mut replica, Command::Chunk(command).into()).await;
+        replica.commit(Command::Chunk(command)).await;
         replica.checkpoint().await.expect("is durable");
         merge(&replica).await;
         assert_eq!(replica.shared.store.disk().merges.get(), 1);
@@ -280,7 +261,7 @@ fn a_copy_in_a_volume_without_snapshots_gets_the_slots_that_a_transfer_has_held(
     with_a_replica(async |mut replica| {
         let mut plain = command(2, 0, ChunkOp::WriteZeroes, 0, BLOCK);
         (plain.chunk.volume, plain.view) = (VolumeId::new(8), View::PLAIN);
-        apply(&mut replica, Command::Chunk(plain).into()).await;
+        replica.commit(Command::Chunk(plain)).await;
         let living = replica.shared.store.get(plain.chunk).expect("exists");
         let _shares_its_slot = replica.shared.store.fork(&living, living.key());
 

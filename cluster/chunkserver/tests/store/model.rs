@@ -4,7 +4,7 @@
 
 use crate::change::{Change, Entry, chunk};
 use crate::history::{CHUNKS, History};
-use crate::replica::{COPYSET, Replica, STALE};
+use crate::replica::{COPYSET, Replica, STALE, with_a_replica};
 use crate::{alone, runtime, seeded, until};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -207,14 +207,12 @@ fn three_replicas_have_equal_digests() {
 /// The receiver would lack the clone bitmap that the second write needs.
 #[test]
 fn a_replica_transfer_does_not_begin_before_the_deletion_of_a_clone() {
-    let (_alone, dir) = (alone(), Replica::directory());
     let to_clone = |change: Change| {
         let mut command = change.command(COPYSET);
         command.view.layered = true;
         Entry { payload: change.payload, ..Command::Chunk(command).into() }
     };
-    runtime().block_on(async {
-        let mut replica = Replica::open(dir.path()).await;
+    with_a_replica(async |mut replica| {
         let delete = Command::DeleteVolume(chunk(0).volume).into();
         replica
             .log(&[to_clone(Change::write(0, 4096, 1)), to_clone(Change::write(0, 512, 2)), delete])

@@ -4,7 +4,7 @@
 use crate::audit::Audit;
 use crate::change::{Entry, chunk, window};
 use crate::server::{io_thread, open_disk, short_log};
-use crate::{until, wait};
+use crate::{alone, runtime, until, wait};
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::state_machine::blobs::LargeWrites;
@@ -18,6 +18,7 @@ use spline_raft::wal::{Wal, WalDone, WalEntry};
 use spline_raft::{
     Checkpoint, CheckpointJob, GroupId, LogPosition, SnapshotSource, StateMachine, WalConfig,
 };
+use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{CopysetId, Level};
 use std::io;
 use std::path::Path;
@@ -113,6 +114,11 @@ impl Replica {
         &self.shared.store.disk().slabs
     }
 
+    /// The number of slots that have a name.
+    pub(crate) fn used_slots(&self) -> u64 {
+        self.slabs().usage().used / u64::from(CHUNK_PART_BYTES)
+    }
+
     pub(crate) fn checkpointed(&self) -> u64 {
         self.machine.checkpoint().position.map_or(0, |position| position.index)
     }
@@ -134,6 +140,12 @@ impl Replica {
         self.truncate();
         self.append(changes, b"").await;
         self.logged += changes.len() as u64;
+    }
+
+    /// Logs a change, and applies the whole log.
+    pub(crate) async fn commit(&mut self, change: impl Into<Entry> + Clone) {
+        self.log(&[change]).await;
+        self.apply(self.logged).await;
     }
 
     /// Without a `header`, an entry has its expected answer there.
@@ -226,6 +238,12 @@ impl Replica {
         self.stop();
         Self::open(&dir).await
     }
+}
+
+/// Runs a test on a new replica.
+pub(crate) fn with_a_replica(test: impl AsyncFnOnce(Replica)) {
+    let (_alone, dir) = (alone(), Replica::directory());
+    runtime().block_on(async { test(Replica::open(dir.path()).await).await });
 }
 
 pub(crate) fn position(index: u64) -> LogPosition {

@@ -2,9 +2,9 @@
 
 use crate::audit::parts;
 use crate::change::Change;
-use crate::replica::{COPYSET, GROUP, Replica, STALE, position};
+use crate::replica::{COPYSET, GROUP, Replica, STALE, position, with_a_replica};
 use crate::server::reboot;
-use crate::{alone, runtime, until};
+use crate::until;
 use bytes::Bytes;
 use spline_chunkserver::store::StoreError;
 use spline_disk::AccessKind;
@@ -17,22 +17,11 @@ use std::os::unix::fs::FileExt;
 /// Runs a test on a replica whose first entry has written a part. Log, chunk and checkpoint name
 /// its slot.
 fn with_a_part(test: impl AsyncFnOnce(Replica)) {
-    let (_alone, dir) = (alone(), Replica::directory());
-    runtime().block_on(async {
-        let mut replica = Replica::open(dir.path()).await;
-        write(&mut replica, Change::write(0, PART, 1)).await;
+    with_a_replica(async move |mut replica| {
+        replica.commit(Change::write(0, PART, 1)).await;
         replica.checkpoint().await.expect("is durable");
         test(replica).await;
     });
-}
-
-async fn write(replica: &mut Replica, change: Change) {
-    replica.log(&[change]).await;
-    replica.apply(replica.logged).await;
-}
-
-fn used(replica: &Replica) -> u64 {
-    replica.slabs().usage().used / u64::from(PART)
 }
 
 /// Returns a function that writes to the slot of the first entry, behind the back of the store.
@@ -40,10 +29,8 @@ fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
     let slot =
         parts(&**replica.entries()[0].command.blob_ref.get().expect("lies in a slot").1).slots[0];
     let slab = replica.slabs().find(slot).expect("is there");
-    let (file, start) = (
-        std::fs::File::options().write(true).open(slab.path()).expect("opens"),
-        slab.data_at(slot),
-    );
+    let file = std::fs::File::options().write(true).open(slab.path()).expect("opens");
+    let start = slab.data_at(slot);
     move |at, bytes| file.write_all_at(bytes, start + at).expect("writes")
 }
 
@@ -51,7 +38,7 @@ fn first_slot(replica: &Replica) -> impl Fn(u64, &[u8]) + use<> {
 fn a_checkpoint_frees_no_slot_before_its_file_is_replaced() {
     with_a_part(async |mut replica| {
         replica.purge(1);
-        write(&mut replica, Change::write(0, PART, 2)).await;
+        replica.commit(Change::write(0, PART, 2)).await;
         std::fs::create_dir(replica.shared.dir.join("checkpoint.new")).expect("creates");
         replica.checkpoint().await.expect_err("a directory is in the way of its last step");
         replica.stop();
@@ -63,7 +50,7 @@ fn a_checkpoint_frees_no_slot_before_its_file_is_replaced() {
 #[test]
 fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
     with_a_part(async |mut replica| {
-        write(&mut replica, Change::write(0, 4096, 2)).await;
+        replica.commit(Change::write(0, 4096, 2)).await;
         replica.checkpoint().await.expect("is durable");
         assert_eq!(*replica.last_access.borrow(), Some(AccessKind::Sync));
     });
@@ -75,7 +62,7 @@ fn a_checkpoint_syncs_the_slabs_after_their_last_write() {
 fn a_fold_syncs_its_pages_before_the_checksum_log_forgets_their_changes() {
     with_a_part(async |mut replica| {
         for tag in 2..100 {
-            write(&mut replica, Change::write(0, 4096, tag)).await;
+            replica.commit(Change::write(0, 4096, tag)).await;
             replica.checkpoint().await.expect("is durable");
             // The fold has synced the slab, so nothing follows the append.
             if *replica.last_access.borrow() == Some(AccessKind::Write) {
@@ -113,7 +100,7 @@ fn a_write_that_was_applied_early_reaches_no_slab_before_the_log_has_it() {
 #[test]
 fn the_log_frees_no_slot_before_the_end_of_its_entry_is_durable() {
     with_a_part(async |mut replica| {
-        write(&mut replica, Change::write(0, PART, 2)).await;
+        replica.commit(Change::write(0, PART, 2)).await;
         replica.checkpoint().await.expect("is durable");
         replica.append(&[Change::write(0, PART, 3)], STALE).await;
         // The log writes nothing while its thread is held in a callback.
@@ -127,9 +114,9 @@ fn the_log_frees_no_slot_before_the_end_of_its_entry_is_durable() {
         is_held.await.expect("is called");
         replica.purge(1);
         replica.truncate();
-        assert_eq!(used(&replica), 3, "a crash would bring the entries back");
+        assert_eq!(replica.used_slots(), 3, "a crash would bring the entries back");
         drop(hold);
-        until("both slots to be free", async || used(&replica) == 1).await;
+        until("both slots to be free", async || replica.used_slots() == 1).await;
         replica.stop();
     });
 }
@@ -153,7 +140,7 @@ fn an_interrupted_replica_transfer_names_no_free_slot() {
         let dir = Replica::directory();
         let mut leader = Replica::open(dir.path()).await;
         for byte in 1..=3 {
-            write(&mut leader, Change::write(0, PART, byte)).await;
+            leader.commit(Change::write(0, PART, byte)).await;
         }
         leader.checkpoint().await.expect("is durable");
         let (_, mut source) = leader.machine.snapshot_source().expect("a source");
@@ -164,7 +151,7 @@ fn an_interrupted_replica_transfer_names_no_free_slot() {
             sink.write(item, source.read(item).await.expect("reads")).await.expect("writes");
         }
         replica.purge(1);
-        write(&mut replica, Change::write(0, PART, 2)).await;
+        replica.commit(Change::write(0, PART, 2)).await;
         replica.checkpoint().await.expect("is durable");
         replica.stop();
     });

@@ -1,6 +1,7 @@
 //! Large writes through a real log: from the command to the slots, and back after a restart.
 
 use super::*;
+use crate::state_machine::tests::write_at;
 use crate::store::slabs::tests::{opened, until};
 use crate::store::slot_io::tests::{Running, wait};
 use crate::store::{ChunkStore, Disk, Maps, Merge};
@@ -8,9 +9,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_raft::GroupId;
 use spline_raft::wal::{Wal, WalConfig, WalDone, WalEntry};
-use spline_types::{
-    ChunkCommand, ChunkRange, ClusterLevel, CopysetId, Epoch, FenceTag, Level, Seq,
-};
+use spline_types::{ChunkCommand, ChunkRange, ClusterLevel, CopysetId, Level};
 use std::path::Path;
 
 const GROUP: GroupId = GroupId(4);
@@ -79,16 +78,7 @@ impl Bench {
 }
 
 fn write(offset: u32, data: Vec<u8>) -> LogCommand {
-    let fence = FenceTag { epoch: Epoch::new(1), seq: Seq::new(1), floor: Seq::new(1) };
-    let range = ChunkRange::new(offset, data.len() as u32).expect("inside");
-    let command = ChunkCommand {
-        copyset: CopysetId::new(4),
-        chunk: ID,
-        op: ChunkOp::Write,
-        range,
-        fence,
-        view: spline_types::View::PLAIN,
-    };
+    let command = write_at(ID, offset, data.len() as u32);
     Command::Chunk(command).encode(data.into(), Level::FIRST)
 }
 
@@ -97,15 +87,8 @@ fn golden_token() {
     let dir = tempfile::tempdir().expect("tempdir");
     let slabs = opened(dir.path(), 1, 0);
     let sums = (0..16).collect();
-    let slots = vec![Slot(9)];
-    let parts = Parts {
-        slabs: Arc::clone(&slabs),
-        chunk: ID,
-        first: 3,
-        slots,
-        sums,
-        is_ended: AtomicBool::default(),
-    };
+    let (slots, is_ended) = (vec![Slot(9)], AtomicBool::default());
+    let parts = Parts { slabs: Arc::clone(&slabs), chunk: ID, first: 3, slots, sums, is_ended };
     let token = parts.token();
     assert_eq!(token[..25], *b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\x03\0\x01\0\x09\0\0\0\0\0\0\0");
     assert_eq!(token.len(), 17 + 4 + 64);
@@ -146,10 +129,8 @@ fn a_large_write_is_written_once_and_read_from_both_sides() {
 
     // A small write leaves the log's data as it is.
     bench.write(1, 2 * PART as u32 + 5, vec![0xEE; 10]);
-    assert_eq!(
-        bench.read(2 * PART as u32 + 4, 12),
-        [&data[4..5], &[0xEE; 10], &data[15..16]].concat()
-    );
+    let changed = [&data[4..5], &[0xEE; 10], &data[15..16]].concat();
+    assert_eq!(bench.read(2 * PART as u32 + 4, 12), changed);
     assert_eq!(used(), 17);
     bench.close();
 
@@ -159,10 +140,7 @@ fn a_large_write_is_written_once_and_read_from_both_sides() {
     assert_eq!(used(), 16, "nobody names the copy");
     assert_eq!(bench.apply(0).command.payload, data);
     bench.apply(1);
-    assert_eq!(
-        bench.read(2 * PART as u32 + 4, 12),
-        [&data[4..5], &[0xEE; 10], &data[15..16]].concat()
-    );
+    assert_eq!(bench.read(2 * PART as u32 + 4, 12), changed);
 
     // The names end when the log and the checkpoints do not need them.
     assert_eq!(used(), 17);

@@ -308,14 +308,8 @@ mod tests {
     #[test]
     fn golden_record_and_its_damage() {
         let before = MapFile { maps: Maps::from([chunk(7, 1)]), ..MapFile::default() };
-        let record = encode(
-            &before,
-            &Maps::new(),
-            &ChunkIndexes::from([(chunk(8, 1).0.chunk, 9)]),
-            COPYSET,
-            3,
-            Level::FIRST,
-        );
+        let freshness = ChunkIndexes::from([(chunk(8, 1).0.chunk, 9)]);
+        let record = encode(&before, &Maps::new(), &freshness, COPYSET, 3, Level::FIRST);
         let golden = b"\x48\0\0\0SPLCSMAP\x01\0\0\0\x05\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x07\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0";
         assert_eq!(record, [&golden[..], &crc32c(&golden[4..]).to_le_bytes(), &[0; 4020]].concat());
 

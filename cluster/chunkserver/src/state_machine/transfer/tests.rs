@@ -4,6 +4,7 @@
 use super::*;
 use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
+use crate::state_machine::tests::{at, write_at};
 use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
 use crate::store::chunk_map::{Map, Slot};
@@ -17,8 +18,7 @@ use spline_disk::DiskQueue;
 use spline_raft::{LogCommand, SnapshotSource, StateMachine};
 use spline_types::ClusterLevel;
 use spline_types::{
-    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, FenceTag, Seq, View,
-    VolumeId,
+    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, View, VolumeId,
 };
 use std::time::Duration;
 use tempfile::TempDir;
@@ -46,6 +46,10 @@ struct Log {
 }
 
 impl Log {
+    fn add_all(&mut self, id: u64, events: &[Event]) {
+        events.iter().for_each(|event| self.add(id, *event));
+    }
+
     fn add(&mut self, id: u64, event: Event) {
         let (number, volume) = (self.entries.len() as u64 + 1, VolumeId::new(id));
         let (ended, living) = self.volumes.entry(id).or_default();
@@ -56,18 +60,12 @@ impl Log {
                 // Ends with its own crc, so that all versions of a block have one checksum.
                 let mut data = vec![number as u8; 4092];
                 data.extend(crate::store::checksum::crc32c(&data).to_le_bytes());
-                let command = ChunkCommand {
-                    copyset: COPYSET,
-                    chunk: ChunkId { volume, index: ChunkIndex::default() },
-                    op,
-                    range: ChunkRange::new(block * 4096, 4096).expect("inside"),
-                    fence: FenceTag { epoch, seq: Seq::new(1), floor: Seq::new(1) },
-                    view: View { era, snapshot: false, layered: id == CLONE },
-                };
-                (
-                    Command::Chunk(command),
-                    if op == ChunkOp::Discard { Bytes::new() } else { data.into() },
-                )
+                let chunk = ChunkId { volume, index: ChunkIndex::default() };
+                let view = View { era, snapshot: false, layered: id == CLONE };
+                let mut command = ChunkCommand { op, view, ..write_at(chunk, block * 4096, 4096) };
+                command.fence.epoch = epoch;
+                let payload = if op == ChunkOp::Discard { Bytes::new() } else { data.into() };
+                (Command::Chunk(command), payload)
             }
             Event::Delete(nth) if nth < living.len() => {
                 living.remove(nth);
@@ -75,15 +73,8 @@ impl Log {
             }
             Event::RollBack(nth) if nth < living.len() => {
                 *ended += 1;
-                (
-                    Command::RollBack {
-                        volume,
-                        snapshot: living[nth],
-                        epoch,
-                        era: Era::new(*ended + 1),
-                    },
-                    Bytes::new(),
-                )
+                let (snapshot, era) = (living[nth], Era::new(*ended + 1));
+                (Command::RollBack { volume, snapshot, epoch, era }, Bytes::new())
             }
             Event::Cut | Event::Delete(_) | Event::RollBack(_) => {
                 *ended += 1;
@@ -195,10 +186,6 @@ impl Replica {
     }
 }
 
-fn at(index: u64) -> LogPosition {
-    LogPosition { term: 1, node: 1, index }
-}
-
 fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
     let change =
         |op| prop::sample::select(&BLOCKS[..]).prop_map(move |block| Event::Change(op, block));
@@ -276,9 +263,7 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
 
     let (_, mut plain) = from.source().await;
     plain.manifest().await.expect("lists");
-    [Event::Cut, write(256), Event::Cut, write(256)]
-        .into_iter()
-        .for_each(|event| log.add(1, event));
+    log.add_all(1, &[Event::Cut, write(256), Event::Cut, write(256)]);
     from.apply(&log).await;
     plain.read(2).await.expect_err("it would be of a later era");
     assert_eq!(
@@ -290,7 +275,7 @@ async fn a_slot_is_sent_once_although_a_first_cut_and_a_restart_interrupt_the_co
     let mut to = to.restart();
     assert_eq!(to.receive(from.source().await, 3).await.ok(), Some(3));
 
-    [Event::Delete(0), write(256)].into_iter().for_each(|event| log.add(1, event));
+    log.add_all(1, &[Event::Delete(0), write(256)]);
     from.apply(&log).await;
     assert_eq!(
         to.receive(from.source().await, 3).await.ok(),
@@ -305,9 +290,7 @@ async fn what_happens_during_a_copy_does_not_get_into_it() {
     let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
     let [write, copy_up] = [ChunkOp::Write, ChunkOp::CopyUp]
         .map(|op| move |nth: usize| Event::Change(op, BLOCKS[nth]));
-    [write(3), Event::Cut, write(3), copy_up(0)]
-        .into_iter()
-        .for_each(|event| log.add(CLONE, event));
+    log.add_all(CLONE, &[write(3), Event::Cut, write(3), copy_up(0)]);
     from.apply(&log).await;
     let (source, then) = (from.source().await, from.state());
     for event in [write(0), copy_up(1), Event::RollBack(0), Event::Delete(0), write(3)] {
@@ -326,11 +309,8 @@ async fn replicas_with_other_layouts_keep_what_they_have_but_need_the_level() {
     let (mut log, [mut from, mut to]) =
         (Log::default(), [0; 2].map(|_| Replica::at(Level::REDIRECTS)));
     let write = |nth: usize| Event::Change(ChunkOp::Write, BLOCKS[nth]);
-    for event in
-        [write(0), write(3), Event::Cut, write(1), Event::Cut, write(3), Event::Cut, write(2)]
-    {
-        log.add(1, event);
-    }
+    let cut = Event::Cut;
+    log.add_all(1, &[write(0), write(3), cut, write(1), cut, write(3), cut, write(2)]);
     to.apply(&log).await;
     from.apply(&log).await;
     from.merge().await;
@@ -355,7 +335,7 @@ async fn below_level_6_nothing_new_is_written() {
     {
         let (mut log, mut replica) = (Log::default(), Replica::at(level));
         let write = |nth: usize| Event::Change(ChunkOp::Write, BLOCKS[nth]);
-        [write(0), Event::Cut, write(1)].into_iter().for_each(|event| log.add(1, event));
+        log.add_all(1, &[write(0), Event::Cut, write(1)]);
         replica.apply(&log).await;
         replica.save().await;
 
@@ -401,10 +381,7 @@ async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() 
     }
     for _ in 0..2048 {
         incoming.arrived(store, dir, COPYSET).await.expect("notes");
-        saves += u32::from(
-            std::fs::remove_file(dir.join(crate::state_machine::transfer::receiver::FILE_NAME))
-                .is_ok(),
-        );
+        saves += u32::from(std::fs::remove_file(dir.join(receiver::FILE_NAME)).is_ok());
     }
     assert_eq!(saves, 32);
 }

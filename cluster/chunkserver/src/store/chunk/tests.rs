@@ -1,12 +1,11 @@
 //! Reads of sectors that the disk can not read, and of a slot that is used again. Imports.
 
 use super::*;
-use crate::store::slabs::tests::opened;
-use crate::store::slot_io::tests::{Running, wait};
+use crate::store::slot_io::tests::{serving, wait};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use rustix::io::Errno;
-use spline_disk::{Access, AccessKind};
+use spline_disk::{Access, AccessKind, DiskQueue};
 use spline_types::{ChunkIndex, VolumeId};
 use std::future::ready;
 
@@ -26,17 +25,15 @@ fn written(io: &Arc<SlotIo>, volume: u64, map: Arc<Map>, bytes: &Bytes) -> Chunk
 #[test]
 fn an_unreadable_block_is_damaged_and_not_fatal() {
     for merge in [Merge::Verified, Merge::Kept, Merge::Mixed] {
-        let (dir, bad) =
-            (tempfile::tempdir().expect("tempdir"), Arc::new(AtomicU64::new(u64::MAX)));
+        let bad = Arc::new(AtomicU64::new(u64::MAX));
         let sector = Arc::clone(&bad);
         let faults = move |Access { kind, at, bytes }| {
             let fails = kind == AccessKind::Read
                 && (at..at + bytes as u64).contains(&sector.load(Ordering::Relaxed));
             ready(if fails { Err(Errno::IO.into()) } else { Ok(bytes) })
         };
-        let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
+        let (_dir, running) = serving(|queue| queue.with_faults(faults));
         let io = &running.io;
-        io.slabs.serve(true);
         let chunk = written(io, 1, Arc::default(), &vec![5; 5 * BLOCK].into());
         let (_, slot) = chunk.map().slots().next().expect("has one");
         bad.store(
@@ -62,8 +59,7 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
     let [ours, theirs] = [1, 2].map(|byte| {
         Bytes::from([&[byte; 4092][..], &checksum::crc32c(&[byte; 4092]).to_le_bytes()].concat())
     });
-    let (dir, (open, is_open)) =
-        (tempfile::tempdir().expect("tempdir"), tokio::sync::watch::channel(true));
+    let (open, is_open) = tokio::sync::watch::channel(true);
     let faults = move |access: Access| {
         let mut is_open = is_open.clone();
         async move {
@@ -71,8 +67,7 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
             Ok(access.bytes)
         }
     };
-    let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
-    running.io.slabs.serve(true);
+    let (_dir, running) = serving(|queue| queue.with_faults(faults));
 
     for is_removed in [false, true] {
         let chunk = written(&running.io, 1, Arc::default(), &ours);
@@ -98,10 +93,8 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
 
 #[test]
 fn a_block_of_a_snapshot_is_cached_from_its_second_read_until_a_write() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let running = Running::open(dir.path(), 0);
+    let (_dir, running) = serving(DiskQueue::clone);
     let io = &running.io;
-    io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &vec![5; BLOCK].into());
     let read = || {
         (wait(chunk.read_cached(range(7, 1))).expect("reads")[0][0], io.metrics.block_hits.get())
@@ -125,10 +118,8 @@ fn numbered(blocks: Range<u32>) -> Bytes {
 
 #[test]
 fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let running = Running::open(dir.path(), 0);
+    let (_dir, running) = serving(DiskQueue::clone);
     let io = &running.io;
-    io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &numbered(0..PART_BLOCKS));
     let (_, first) = chunk.map().slots().next().expect("has one");
     let second = Address::new(Slot(first.0 + 1), 0);
@@ -159,10 +150,8 @@ fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
 
 #[test]
 fn an_import_that_is_given_up_frees_its_slots() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let running = Running::open(dir.path(), 0);
+    let (_dir, running) = serving(DiskQueue::clone);
     let io = &running.io;
-    io.slabs.serve(true);
     let chunk = written(io, 1, Arc::default(), &numbered(0..1));
     let one_slot = io.slabs.usage().used;
 

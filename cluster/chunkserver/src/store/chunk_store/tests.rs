@@ -46,27 +46,28 @@ impl Bench {
         Self::open(tempfile::tempdir().expect("tempdir"), &Maps::new())
     }
 
+    /// A store whose chunk begins with `length` times this byte.
+    fn written(length: u32, byte: u8) -> Self {
+        let bench = Self::new();
+        apply(&bench.store, &Op::Write(0, length, byte), Merge::Verified);
+        bench
+    }
+
     fn open(dir: tempfile::TempDir, recorded: &Maps) -> Self {
         let running = Running::open(dir.path(), 0);
         let (slabs, mut maps) = (Arc::clone(&running.io.slabs), recorded.clone());
         maps.values_mut().for_each(|map| slabs.claim(Arc::make_mut(map)));
         slabs.serve(true);
         let disk = Disk::new(Arc::clone(&running.io), Counter::default(), ClusterLevel::default());
-        Self {
-            dir,
-            slabs,
-            store: ChunkStore::new(disk, CopysetId::new(1), &maps),
-            running: Some(running),
-        }
+        let store = ChunkStore::new(disk, CopysetId::new(1), &maps);
+        Self { dir, slabs, store, running: Some(running) }
     }
 
     /// Opens the slabs again, with the maps of the last checkpoint.
     fn crash(&mut self, recorded: &Maps) {
         self.running = None;
-        *self = Self::open(
-            std::mem::replace(&mut self.dir, tempfile::tempdir().expect("tempdir")),
-            recorded,
-        );
+        let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().expect("tempdir"));
+        *self = Self::open(dir, recorded);
     }
 
     fn checkpoint(&self) -> Maps {
@@ -74,6 +75,10 @@ impl Bench {
         wait(unsynced.persist()).expect("syncs");
         unsynced.release();
         std::mem::take(&mut unsynced.maps)
+    }
+
+    fn chunk(&self) -> Arc<Chunk> {
+        self.store.get(id()).expect("exists")
     }
 
     fn flush(&self) {
@@ -87,7 +92,7 @@ impl Bench {
 
     /// Changes a byte of a block on disk.
     fn write_raw(&self, block: u32, skip: u64, bytes: &[u8]) {
-        let map = self.store.get(id()).expect("exists").map();
+        let map = self.chunk().map();
         let Start::At(slot, before) = map.runs(block..block + 1)[0].start else {
             panic!("is not there")
         };
@@ -229,8 +234,7 @@ proptest! {
 
 #[test]
 fn damage_is_seen_and_never_spread() {
-    let bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 16_384, 5), Merge::Verified);
+    let bench = Bench::written(16_384, 5);
     bench.write_raw(1, 77, &[6]);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
     assert_eq!(bench.read(8192, 100).expect("another block is sound"), vec![5; 100]);
@@ -247,18 +251,14 @@ fn damage_is_seen_and_never_spread() {
 
 #[test]
 fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
-    let bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 16_384, 5), Merge::Verified);
+    let bench = Bench::written(16_384, 5);
     bench.write_raw(1, 77, &[6]);
-    let chunk = bench.store.get(id()).expect("exists");
+    let chunk = bench.chunk();
     let kept = bench.store.fork(&chunk, chunk.key());
     // The part moves to a slot of its own, with the damaged block.
     apply(&bench.store, &Op::Write(0, 4096, 9), Merge::Verified);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
-    assert!(
-        bench.repair(&bench.store.get(id()).expect("exists"), 1, &[5; 4096]),
-        "its checksum is still known"
-    );
+    assert!(bench.repair(&bench.chunk(), 1, &[5; 4096]), "its checksum is still known");
     assert_eq!(bench.read(4096, 4096).expect("is sound"), vec![5; 4096]);
     let read = wait(kept.read(range(0, 16_384)));
     assert!(matches!(read, Err(StoreError::Corrupt { block: 1, .. })));
@@ -275,8 +275,7 @@ fn a_write_in_which_the_process_died_is_no_damage() {
     for (flushed, has_rotted) in
         (0..=parts.len()).flat_map(|flushed| [(flushed, false), (flushed, true)])
     {
-        let mut bench = Bench::new();
-        apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
+        let mut bench = Bench::written(4096, 1);
         let recorded = bench.checkpoint();
         let mut versions = vec![vec![1; 4096]];
         for part in &parts {
@@ -293,8 +292,7 @@ fn a_write_in_which_the_process_died_is_no_damage() {
             parts[..applied].iter().for_each(|part| apply(&bench.store, part, Merge::Kept));
         }
         bench.store.unsynced().end_doubts();
-        let is_unknown =
-            wait(bench.store.get(id()).expect("is there").is_unknown(0)).expect("reads");
+        let is_unknown = wait(bench.chunk().is_unknown(0)).expect("reads");
         assert_eq!(
             (bench.read(0, 4096).ok(), is_unknown),
             (versions.pop().filter(|_| !has_rotted), has_rotted),
@@ -305,8 +303,7 @@ fn a_write_in_which_the_process_died_is_no_damage() {
 
 #[test]
 fn damage_that_a_merge_finds_is_durable_before_the_write_is_answered() {
-    let mut bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
+    let mut bench = Bench::written(4096, 1);
     let recorded = bench.checkpoint();
     bench.write_raw(0, 3000, &[8]);
     apply(&bench.store, &Op::Write(0, 512, 2), Merge::Verified);
@@ -318,13 +315,12 @@ fn damage_that_a_merge_finds_is_durable_before_the_write_is_answered() {
 
 #[test]
 fn a_block_loses_its_mark_only_when_the_disk_has_its_new_bytes() {
-    let bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 4096, 1), Merge::Verified);
+    let bench = Bench::written(4096, 1);
     bench.write_raw(0, 3000, &[8]);
     apply(&bench.store, &Op::Write(0, 512, 1), Merge::Verified);
     bench.flush();
 
-    let chunk = bench.store.get(id()).expect("exists");
+    let chunk = bench.chunk();
     chunk.watch(0);
     assert_eq!(
         wait(bench.store.restore_unknown(&chunk, 0, &vec![1; 4096].into())).expect("fills"),
@@ -348,7 +344,7 @@ fn a_block_that_is_written_while_a_peer_is_asked_is_not_repaired() {
     write(&bench.store, id(), 0, &old, Merge::Verified);
     bench.write_raw(0, 77, &[8]);
 
-    let chunk = bench.store.get(id()).expect("exists");
+    let chunk = bench.chunk();
     chunk.watch(0);
     write(&bench.store, id(), 0, &new, Merge::Verified);
 
@@ -358,31 +354,29 @@ fn a_block_that_is_written_while_a_peer_is_asked_is_not_repaired() {
 
 #[test]
 fn a_damaged_block_is_repaired_by_the_right_bytes_only() {
-    let bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 16_384, 7), Merge::Verified);
+    let bench = Bench::written(16_384, 7);
     bench.write_raw(1, 77, &[8]);
     let read = || bench.read(0, 16_384);
     assert!(matches!(read(), Err(StoreError::Corrupt { block: 1, .. })));
     for wrong in [vec![8; 4096], vec![7; 4095], vec![0; 4096], Vec::new()] {
-        assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 1, &wrong));
+        assert!(!bench.repair(&bench.chunk(), 1, &wrong));
     }
-    assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 9, &[0; 4096]));
-    let chunk = bench.store.get(id()).expect("exists");
+    assert!(!bench.repair(&bench.chunk(), 9, &[0; 4096]));
+    let chunk = bench.chunk();
     assert!(!wait(chunk.repair(1, &vec![8; 4096].into(), Proof::Bytes)).expect("the disk works"));
-    assert!(bench.repair(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
+    assert!(bench.repair(&bench.chunk(), 1, &[7; 4096]));
     assert_eq!(read().expect("is sound"), vec![7; 16_384]);
 
     // If a part of a damaged block was written, its checksum is no longer known.
     bench.write_raw(1, 77, &[8]);
     apply(&bench.store, &Op::Write(4096, 512, 9), Merge::Verified);
-    assert!(!bench.repair(&bench.store.get(id()).expect("exists"), 1, &[7; 4096]));
+    assert!(!bench.repair(&bench.chunk(), 1, &[7; 4096]));
 }
 
 #[test]
 fn peers_outvote_a_damaged_block_with_its_checksum_but_no_sound_one() {
-    let bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 4096, 7), Merge::Verified);
-    let chunk = bench.store.get(id()).expect("exists");
+    let bench = Bench::written(4096, 7);
+    let chunk = bench.chunk();
     let outvote = || wait(chunk.repair(0, &vec![9; 4096].into(), Proof::Peers)).expect("works");
     assert!(!outvote());
 
@@ -432,8 +426,7 @@ fn space_is_taken_and_given_back_in_steps_of_64_kib() {
 
 #[test]
 fn a_slot_stays_taken_until_the_checkpoint_without_it_is_durable() {
-    let mut bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 4096, 5), Merge::Verified);
+    let mut bench = Bench::written(4096, 5);
     let recorded = bench.checkpoint();
     apply(&bench.store, &Op::Discard(0, 4096), Merge::Verified);
     // Had it been free, this write would have taken it.
@@ -451,7 +444,7 @@ fn repairing_a_removed_chunk_leaves_the_next_one() {
     let bench = Bench::new();
     let write = |byte| write(&bench.store, id(), 0, &[byte; 4096], Merge::Verified);
     write(1);
-    let before = bench.store.get(id()).expect("exists");
+    let before = bench.chunk();
     bench.store.remove(id());
     write(2);
     assert_eq!(
@@ -478,15 +471,14 @@ fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
 
 #[test]
 fn a_wrong_checksum_on_the_disk_is_found() {
-    let mut bench = Bench::new();
-    apply(&bench.store, &Op::Write(0, 8192, 7), Merge::Verified);
+    let mut bench = Bench::written(8192, 7);
     let maps = bench.checkpoint();
     let (_, slot) = maps[&id().into()].slots().next().expect("a slot");
     let slab = bench.slabs.find(slot).expect("is there");
     write_file(slab.path(), &[9; 4], slab.sums_at(slot));
 
     bench.crash(&maps);
-    assert_eq!(wait(bench.store.get(id()).expect("exists").verify(0..2)).expect("reads"), [0]);
+    assert_eq!(wait(bench.chunk().verify(0..2)).expect("reads"), [0]);
 }
 
 #[test]

@@ -17,6 +17,14 @@ pub(crate) fn opened_at(dir: &Path, limits: Limits, level: Level) -> Arc<Slabs> 
     Slabs::open(dir, limits, ClusterLevel::new(level), Claim::default).expect("opens")
 }
 
+/// Opens slabs in a new directory, and has them serve.
+fn serving(spare_chunks: u32, capacity: u64) -> (tempfile::TempDir, Arc<Slabs>) {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let slabs = opened(dir.path(), spare_chunks, capacity);
+    slabs.serve(true);
+    (dir, slabs)
+}
+
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
     let end = Instant::now() + Duration::from_secs(20);
     while !condition() {
@@ -41,9 +49,7 @@ pub(crate) fn take(slabs: &Slabs, slots: u64) -> Vec<Slot> {
 
 #[test]
 fn space_is_made_ahead_and_comes_back() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 2, 0);
-    slabs.serve(true);
+    let (dir, slabs) = serving(2, 0);
     until("spare space", || slabs.usage().free >= 2 * CHUNK);
     let first = slabs.usage();
     let taken = take(&slabs, first.free / SLOT_BYTES);
@@ -66,9 +72,7 @@ fn space_is_made_ahead_and_comes_back() {
 
 #[test]
 fn a_chunk_gets_slots_in_its_own_order() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 2, 0);
-    slabs.serve(true);
+    let (_dir, slabs) = serving(2, 0);
     let first = owed(&slabs, None, 9).expect("there is room");
     let other = owed(&slabs, None, 0).expect("there is room");
     assert_eq!((first.0 % STEP, other.0 % STEP), (9, 0));
@@ -80,9 +84,7 @@ fn a_chunk_gets_slots_in_its_own_order() {
 
 #[test]
 fn a_missing_slab_is_noticed_and_its_numbers_are_not_used_again() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 1, 0);
-    slabs.serve(true);
+    let (dir, slabs) = serving(1, 0);
     let slot = owed(&slabs, None, 3).expect("there is room");
     slabs.stop();
     fs::remove_file(slabs.find(slot).expect("is there").path()).expect("removes");
@@ -97,9 +99,7 @@ fn a_missing_slab_is_noticed_and_its_numbers_are_not_used_again() {
 
 #[test]
 fn what_can_not_be_read_is_not_overwritten() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 1, 0);
-    slabs.serve(true);
+    let (dir, slabs) = serving(1, 0);
     let slot = owed(&slabs, None, 3).expect("there is room");
     let old = slabs.find(slot).expect("is there").first;
     slabs.stop();
@@ -167,9 +167,7 @@ fn free_slots_are_lent_while_others_need_the_space() {
 
 #[test]
 fn a_full_directory_says_so_and_recovers() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 2, 6 * CHUNK);
-    slabs.serve(true);
+    let (_dir, slabs) = serving(2, 6 * CHUNK);
     let taken = take(&slabs, 5 * 256);
     until("full", || slabs.full());
     let rest = take(&slabs, 256);
@@ -187,9 +185,7 @@ fn a_full_directory_says_so_and_recovers() {
 
 #[test]
 fn no_more_is_promised_than_fits_if_peers_promise_as_much() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let slabs = opened(dir.path(), 4, 4 * CHUNK);
-    slabs.serve(true);
+    let (_dir, slabs) = serving(4, 4 * CHUNK);
     until("all space", || slabs.usage().free == 4 * CHUNK);
     let first = slabs.reserve(256).expect("a chunk");
     assert!(matches!(slabs.reserve(256), Err(StoreError::Busy)), "peers may promise four more");

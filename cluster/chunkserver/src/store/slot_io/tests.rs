@@ -42,6 +42,14 @@ impl Drop for Running {
     }
 }
 
+/// Starts slabs in a new directory, and has them serve. `queue` is as for [`Running::on`].
+pub(crate) fn serving(queue: impl FnOnce(&DiskQueue) -> DiskQueue) -> (tempfile::TempDir, Running) {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let running = Running::on(opened(dir.path(), 1, 0), queue);
+    running.io.slabs.serve(true);
+    (dir, running)
+}
+
 /// Waits for a future, also inside a task.
 pub(crate) fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -63,9 +71,7 @@ impl Bench {
     fn new<F: Future<Output = io::Result<usize>> + Send + 'static>(
         faults: impl Fn(Access) -> F + Send + Sync + 'static,
     ) -> Self {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let running = Running::on(opened(dir.path(), 1, 0), |queue| queue.with_faults(faults));
-        running.io.slabs.serve(true);
+        let (dir, running) = serving(|queue| queue.with_faults(faults));
         let slot = take(&running.io.slabs, 1)[0];
         let slab = running.io.slabs.find(slot).expect("is there");
         Self { running, slab, at: Address::new(slot, 0), _dir: dir }
@@ -294,10 +300,8 @@ fn with_little_memory_checksums_are_written_early_and_found_again() {
 /// Opens the slabs of `dir`, with so little capacity that a checksum log gets the smallest ring.
 fn at_level(dir: &Path, level: &ClusterLevel) -> Running {
     let limits = Limits { spare_chunks: 4, capacity: 1 << 30, files: 8 };
-    Running::on(
-        Slabs::open(dir, limits, level.clone(), Claim::default).expect("opens"),
-        DiskQueue::clone,
-    )
+    let slabs = Slabs::open(dir, limits, level.clone(), Claim::default).expect("opens");
+    Running::on(slabs, DiskQueue::clone)
 }
 
 #[test]
