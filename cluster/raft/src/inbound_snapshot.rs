@@ -183,7 +183,11 @@ mod tests {
     use super::*;
     use crate::openraft_types::LeaderId;
 
-    struct NullSink;
+    /// Stores nothing.
+    struct NullSink {
+        /// Whether each write fails, after a second.
+        fails: bool,
+    }
 
     impl SnapshotSink for NullSink {
         fn begin(&mut self, _: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
@@ -191,7 +195,13 @@ mod tests {
         }
 
         fn write(&mut self, _: u32, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
-            Box::pin(async { Ok(()) })
+            if !self.fails {
+                return Box::pin(async { Ok(()) });
+            }
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Err(io::Error::other("failed"))
+            })
         }
 
         fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
@@ -201,8 +211,8 @@ mod tests {
 
     fn transfer(session: u64) -> Transfer {
         let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
-        let heard = Instant::now();
-        Transfer { session, vote, meta: SnapshotMeta::default(), sink: Box::new(NullSink), heard }
+        let sink = Box::new(NullSink { fails: false });
+        Transfer { session, vote, meta: SnapshotMeta::default(), sink, heard: Instant::now() }
     }
 
     #[tokio::test]
@@ -232,30 +242,10 @@ mod tests {
         assert_eq!(inbound.item(1, 0, Bytes::new()).await, Reply::Refused(REPLACED.to_owned()));
     }
 
-    /// Each write fails after a second.
-    struct FailingSink;
-
-    impl SnapshotSink for FailingSink {
-        fn begin(&mut self, _: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
-            Box::pin(async { Ok(Vec::new()) })
-        }
-
-        fn write(&mut self, _: u32, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
-            Box::pin(async {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                Err(io::Error::other("failed"))
-            })
-        }
-
-        fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<()>> {
-            Box::pin(async { Ok(()) })
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn writes_overlap_and_a_failure_ends_only_their_own_transfer() {
         let inbound = Inbound::default();
-        let failing = || Some(Transfer { sink: Box::new(FailingSink), ..transfer(1) });
+        let failing = || Some(Transfer { sink: Box::new(NullSink { fails: true }), ..transfer(1) });
         let write = |item| inbound.item(1, item, Bytes::new());
         let failure = Reply::Refused("failed".to_owned());
 

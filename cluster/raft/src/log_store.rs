@@ -89,14 +89,8 @@ struct State {
 }
 
 impl Tail {
-    fn state(&self) -> MutexGuard<'_, State> {
-        // The state is plain data, so it stays readable after a panic under the lock, which would
-        // be a defect anyway.
-        self.state.lock()
-    }
-
     fn synced(&self, batch: u64, last: LogId, outcome: &io::Result<()>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if outcome.is_ok() {
             // A truncation may have overtaken the batch.
             state.durable = state.durable.max(state.last.min(Some(last)));
@@ -270,7 +264,7 @@ impl LogStore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.tail.state()
+        self.tail.state.lock()
     }
 
     /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the

@@ -268,24 +268,22 @@ mod tests {
     use spline_wire::Identity;
     use tokio::time::Instant;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_peer_that_is_away_is_not_asked_again_at_once() {
-        let peers = Arc::new(Peers::new(
-            Identity::default(),
-            Role::Chunkserver,
-            Arc::new(Metrics::register(&mut Registry::default())),
-        ));
-        let throttle = Arc::new(snapshot::Throttle::new(0));
-        let promise = Arc::new(Promise::new(BACKOFF, None));
-        let mut factory = Factory {
-            receivers: Arc::default(),
+    fn factory() -> Factory {
+        let metrics = Arc::new(Metrics::register(&mut Registry::default()));
+        Factory {
             group: GroupId(1),
             acks: Arc::default(),
-            promise,
-            peers,
-            throttle,
+            receivers: Arc::default(),
+            promise: Arc::new(Promise::new(BACKOFF, None)),
+            peers: Arc::new(Peers::new(Identity::default(), Role::Chunkserver, metrics)),
+            throttle: Arc::new(snapshot::Throttle::new(0)),
             is_batching: false,
-        };
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_is_away_is_not_asked_again_at_once() {
+        let mut factory = factory();
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         let begun = Instant::now();
         for _ in 0..10 {
@@ -298,23 +296,8 @@ mod tests {
 
     #[tokio::test]
     async fn who_asks_a_peer_to_lead_reads_under_that_lease_no_more() {
-        let peers = Arc::new(Peers::new(
-            Identity::default(),
-            Role::Chunkserver,
-            Arc::new(Metrics::register(&mut Registry::default())),
-        ));
-        let (promise, throttle) =
-            (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
-        let acks = Arc::<Acks>::default();
-        let mut factory = Factory {
-            receivers: Arc::default(),
-            group: GroupId(1),
-            acks: acks.clone(),
-            promise,
-            peers,
-            throttle,
-            is_batching: false,
-        };
+        let mut factory = factory();
+        let acks = factory.acks.clone();
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
         acks.begin_leader_transfer(5);
         let leader = Vote { leader_id: LeaderId { term: 7, node_id: 1 }, committed: true };
@@ -327,28 +310,13 @@ mod tests {
     #[tokio::test]
     async fn a_request_for_a_vote_names_the_leader_that_transferred() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
-        let peers = Arc::new(Peers::new(
-            Identity::default(),
-            Role::Chunkserver,
-            Arc::new(Metrics::register(&mut Registry::default())),
-        ));
+        let mut factory = factory();
         let address =
             Address { socket: listener.local_addr().expect("bound"), store: String::new() };
-        peers.set_addresses([(HostId(2), address)].into());
+        factory.peers.set_addresses([(HostId(2), address)].into());
 
-        let (promise, throttle) =
-            (Arc::new(Promise::new(BACKOFF, None)), Arc::new(snapshot::Throttle::new(0)));
         let leader = LeaderId { term: 5, node_id: 3 };
-        promise.release(leader);
-        let mut factory = Factory {
-            receivers: Arc::default(),
-            group: GroupId(1),
-            acks: Arc::default(),
-            promise,
-            peers,
-            throttle,
-            is_batching: false,
-        };
+        factory.promise.release(leader);
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
 
         let limit = Duration::from_secs(20);
@@ -368,12 +336,8 @@ mod tests {
                     other => panic!("not a request for a vote: {other:?}"),
                 }
                 let granted = VoteResponse { vote, vote_granted: true, last_log_id: None };
-                assert!(
-                    sender
-                        .send(Reply::Voted(granted).into_frame(number, sender.level()))
-                        .await
-                        .is_ok()
-                );
+                let reply = Reply::Voted(granted).into_frame(number, sender.level());
+                assert!(sender.send(reply).await.is_ok());
             }
             named
         };

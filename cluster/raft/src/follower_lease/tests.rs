@@ -25,6 +25,11 @@ fn follower(start: Moment) -> State {
     state
 }
 
+/// Whether a heartbeat of `leader(5, 1)` is accepted while the vote on disk is for that leader.
+fn takes_heartbeat(state: &mut State, now: Moment) -> bool {
+    state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), now)
+}
+
 #[test]
 fn a_heartbeat_renews_the_promise_to_the_leader_on_disk_alone() {
     let start = Moment::now();
@@ -45,7 +50,7 @@ fn a_heartbeat_renews_the_promise_to_the_leader_on_disk_alone() {
         "nothing of this term was accepted"
     );
     assert!(state.withholds(NodeId(2), at(9)) && !state.withholds(NodeId(2), at(10)));
-    assert!(state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), at(9)));
+    assert!(takes_heartbeat(&mut state, at(9)));
     assert!(state.withholds(NodeId(2), at(18)) && !state.withholds(NodeId(2), at(19)));
     assert!(!state.withholds(NodeId(1), at(10)), "the lease is the leader's own");
 }
@@ -57,18 +62,12 @@ fn no_heartbeat_is_accepted_while_a_vote_is_in_the_core() {
     let mut state = follower(start);
     assert!(!state.vote_begins(NodeId(2), None, false, start));
     assert!(state.vote_begins(NodeId(2), None, false, late));
-    assert!(
-        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
-        "it may be granted"
-    );
+    assert!(!takes_heartbeat(&mut state, late), "it may be granted");
     state.vote_ended(false);
-    assert!(
-        state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
-        "it was not granted"
-    );
+    assert!(takes_heartbeat(&mut state, late), "it was not granted");
     assert!(!state.vote_begins(NodeId(2), None, false, late));
     assert!(state.vote_begins(NodeId(2), Some(leader(5, 1)), true, late), "a leader transfer");
-    assert!(!state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
+    assert!(!takes_heartbeat(&mut state, late));
 }
 
 #[test]
@@ -97,18 +96,12 @@ fn a_campaign_ends_with_an_append_that_was_begun_after_it() {
     let before = state.append_begins(Lease::Half);
     assert!(state.campaign(NodeId(3), late));
     state.accepted(leader(5, 1), true, before, late);
-    assert!(
-        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
-        "the core may have taken it before"
-    );
+    assert!(!takes_heartbeat(&mut state, late), "the core may have taken it before");
     let after = state.append_begins(Lease::Half);
     state.accepted(leader(5, 1), false, after, late);
-    assert!(
-        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late),
-        "its log does not match"
-    );
+    assert!(!takes_heartbeat(&mut state, late), "its log does not match");
     state.accepted(leader(5, 1), true, after, late);
-    assert!(state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), late));
+    assert!(takes_heartbeat(&mut state, late));
 }
 
 #[test]
@@ -148,10 +141,7 @@ fn a_replica_that_starts_keeps_what_it_may_have_promised() {
     let mut state = State::new(LEASE, committed(leader(5, 1)), start);
     assert!(state.withholds(NodeId(2), start) && !state.withholds(NodeId(1), start));
     assert!(!state.withholds(NodeId(2), start + LEASE));
-    assert!(
-        !state.heartbeat(leader(5, 1), Lease::Whole, committed(leader(5, 1)), start),
-        "nothing was accepted in this run"
-    );
+    assert!(!takes_heartbeat(&mut state, start), "nothing was accepted in this run");
     let candidate =
         State::new(LEASE, Some(Vote { leader_id: leader(5, 1), committed: false }), start);
     assert!(!candidate.withholds(NodeId(2), start));

@@ -43,13 +43,8 @@ async fn a_request_keeps_its_place_until_its_reply_is_queued() {
         (group.member.clone(), RequestQuota::new(1 << 20, host.0.wal.clone()));
     let unanswered = || member.unanswered.load(Ordering::Relaxed);
     let ask = |number, replies: &FrameSender| {
-        dispatch(
-            member.clone(),
-            Request::SnapshotFinish { session: 1 },
-            number,
-            replies.clone(),
-            &request_quota,
-        );
+        let request = Request::SnapshotFinish { session: 1 };
+        dispatch(member.clone(), request, number, replies.clone(), &request_quota);
     };
 
     let (full, mut slow) = connection().await;

@@ -291,20 +291,12 @@ mod tests {
         queue.push(op(4, Record::Truncate(7)));
         queue.push(op(4, Record::Purge(6, state.clone())));
 
-        let room =
-            Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
         let expected = vec![(2, Record::Vote(state.clone())), (3, Record::Purge(6, state))];
-        assert_eq!(taken(queue.pick(room)), expected);
-        assert!(matches!(queue.pick(room), Pick::Nothing));
-        assert!(matches!(queue.pick(Room { scarce: false, ..room }), Pick::Nothing));
+        assert_eq!(taken(queue.pick(FULL)), expected);
+        assert!(matches!(queue.pick(FULL), Pick::Nothing));
+        assert!(matches!(queue.pick(Room { scarce: false, ..FULL }), Pick::Nothing));
 
-        let kept = taken(queue.pick(Room {
-            bytes: 1 << 20,
-            reserve: 0,
-            batch: 1 << 20,
-            can_roll: false,
-            scarce: true,
-        }));
+        let kept = taken(queue.pick(Room { bytes: 1 << 20, reserve: 0, ..FULL }));
         assert_eq!(kept.iter().map(|(group, _)| *group).collect::<Vec<_>>(), [1, 1, 1, 3, 4, 4, 4]);
         assert_eq!(queue.bytes(), 0);
     }

@@ -173,30 +173,22 @@ impl SegmentPreparer {
     fn create(&self, name: String, generation: u64) -> io::Result<Segment> {
         let file = self.create_file(&name)?;
         let segment = Segment { generation, name, file };
-        match self.write_header(&segment) {
-            Ok(()) => Ok(segment),
-            Err(error) => {
-                self.delete(&segment);
-                Err(error)
-            }
-        }
+        self.write_header(&segment).inspect_err(|_| self.delete(&segment))?;
+        Ok(segment)
     }
 
     /// If the header can not be written, the file is deleted instead of tried again.
     fn recycle(&self, old: &Segment, generation: u64) -> io::Result<Segment> {
         let segment = Segment { generation, name: old.name.clone(), file: old.file.clone() };
-        match self.write_header(&segment) {
-            Ok(()) => Ok(segment),
-            Err(error) => {
-                tracing::error!(
-                    segment = segment.name,
-                    %error,
-                    "write-ahead log segment can not be reused, it is deleted; check the disk"
-                );
-                self.delete(&segment);
-                Err(error)
-            }
-        }
+        self.write_header(&segment).inspect_err(|error| {
+            tracing::error!(
+                segment = segment.name,
+                %error,
+                "write-ahead log segment can not be reused, it is deleted; check the disk"
+            );
+            self.delete(&segment);
+        })?;
+        Ok(segment)
     }
 
     fn write_header(&self, segment: &Segment) -> io::Result<()> {

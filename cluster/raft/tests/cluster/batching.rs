@@ -5,7 +5,7 @@ use std::time::Instant;
 use spline_raft::RaftConfig;
 
 use crate::LEASE;
-use crate::node::{command, dirs, leader, three_with, until, write};
+use crate::node::{command, leader, three_with, until, until_all_have, write};
 
 fn batching(config: &mut RaftConfig) {
     config.is_batching = true;
@@ -13,20 +13,16 @@ fn batching(config: &mut RaftConfig) {
 
 #[test]
 fn followers_apply_the_last_write_without_another() {
-    let dirs = dirs(3);
-    let nodes = three_with(&dirs, batching);
+    let (_dirs, nodes) = three_with(batching);
     for value in ["one", "two"] {
-        write(&Vec::from_iter(&nodes), 1, value);
-        for node in &nodes {
-            until("a replica has the write", || (node.shared.value(1)? == value).then_some(()));
-        }
+        write(&nodes, 1, value);
+        until_all_have(&nodes, value);
     }
 }
 
 #[test]
 fn a_follower_applies_what_it_holds_back_when_it_is_asked() {
-    let dirs = dirs(3);
-    let nodes = three_with(&dirs, batching);
+    let (_dirs, nodes) = three_with(batching);
     let (all, mut register) = (Vec::from_iter(&nodes), 0);
 
     // A heartbeat in between commits both writes. Then try again.
@@ -44,36 +40,31 @@ fn a_follower_applies_what_it_holds_back_when_it_is_asked() {
         until("the follower has both", || is_logged().then_some(()));
         let was_held = !has(register);
 
-        let group = follower.group.clone();
-        follower.run(async move { group.commit_held() });
+        follower.run(async { follower.group.commit_held() });
         (was_held && has(register) && !has(register + 1)).then_some(())
     });
 }
 
 #[test]
 fn the_next_leader_commits_what_the_followers_have_held_back() {
-    let dirs = dirs(3);
-    let mut nodes = three_with(&dirs, batching);
-    write(&Vec::from_iter(&nodes), 1, "one");
-    write(&Vec::from_iter(&nodes), 1, "two");
-    let at = leader(&Vec::from_iter(&nodes));
+    let (_dirs, mut nodes) = three_with(batching);
+    write(&nodes, 1, "one");
+    write(&nodes, 1, "two");
+    let at = leader(&nodes);
     nodes.remove(at).kill();
 
-    let next = leader(&Vec::from_iter(&nodes));
+    let next = leader(&nodes);
     assert_eq!(nodes[next].shared.value(1).unwrap(), "two");
-    for node in &nodes {
-        until("a replica has the write", || (node.shared.value(1)? == "two").then_some(()));
-    }
+    until_all_have(&nodes, "two");
 }
 
 #[test]
 fn a_leader_that_answers_its_own_heartbeats_has_heard_nobody() {
     // If the machine stalls, the lease may end before the write. Then try again.
     until("an idle leader logs a write just after its followers have died", || {
-        let dirs = dirs(3);
-        let mut nodes = three_with(&dirs, batching);
-        write(&Vec::from_iter(&nodes), 1, "one");
-        let at = leader(&Vec::from_iter(&nodes));
+        let (_dirs, mut nodes) = three_with(batching);
+        write(&nodes, 1, "one");
+        let at = leader(&nodes);
         let alone = nodes.remove(at);
 
         // After this pause, openraft logs a write only when its heartbeats are answered.
@@ -83,10 +74,8 @@ fn a_leader_that_answers_its_own_heartbeats_has_heard_nobody() {
         }
         let (died, before) = (Instant::now(), alone.group.status().last_log);
 
-        let group = alone.group.clone();
-        let answer = alone.run(async move {
-            tokio::time::timeout(LEASE, group.propose(command(1, "two"))).await
-        });
+        let proposal = alone.group.propose(command(1, "two"));
+        let answer = alone.run(async { tokio::time::timeout(LEASE, proposal).await });
         assert!(!matches!(answer, Ok(Ok(_))), "no majority has it");
 
         let dead_for = died.elapsed();

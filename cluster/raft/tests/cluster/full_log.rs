@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use spline_raft::{ProposeError, RaftConfig};
 
-use crate::node::{Node, dirs, introduce, leader, three_with, write};
+use crate::node::{Node, leader, restart_all, three_with, write};
 
 /// Three segments and no fourth. Without this limit, groups would be asked for checkpoints only at
 /// a much longer log.
@@ -18,7 +18,7 @@ fn full(config: &mut RaftConfig) {
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Writes several times what the segments hold. No write may be refused for lack of room.
-fn overwrite(nodes: &[&Node], rounds: u64) {
+fn overwrite(nodes: &[Node], rounds: u64) {
     let value = "x".repeat(256 << 10);
     for round in 0..rounds {
         let begun = Instant::now();
@@ -36,16 +36,10 @@ fn overwrite(nodes: &[&Node], rounds: u64) {
 
 #[test]
 fn overwrites_go_on_for_ever_in_a_log_that_can_not_grow() {
-    let dirs = dirs(3);
-    let mut nodes = three_with(&dirs, full);
-    overwrite(&nodes.iter().collect::<Vec<_>>(), 200);
+    let (dirs, mut nodes) = three_with(full);
+    overwrite(&nodes, 200);
     // All hosts are killed while their logs are as full as they get.
-    let addresses: Vec<_> = nodes.drain(..).map(|node| (node.id, node.kill())).collect();
-    for ((id, address), dir) in addresses.into_iter().zip(&dirs) {
-        nodes.push(Node::start_with(dir.path().to_owned(), id, Some(address), full));
-    }
-    let all: Vec<&Node> = nodes.iter().collect();
-    introduce(&all);
-    write(&all, 9, "after the restart");
-    overwrite(&all, 50);
+    restart_all(&mut nodes, &dirs, full);
+    write(&nodes, 9, "after the restart");
+    overwrite(&nodes, 50);
 }

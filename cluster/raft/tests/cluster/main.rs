@@ -11,23 +11,20 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Buf;
-use node::{Node, command, dirs, introduce, leader, three, until, write};
+use node::{
+    Node, command, dirs, introduce, leader, restart_all, three, until, until_all_have, write,
+};
 use spline_raft::{HostId, NodeId, ProposeError, RaftConfig, RaftError, Role};
 
 #[test]
 fn a_write_reaches_every_replica_and_reads_need_the_leader() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    assert_eq!(write(&all, 1, "one"), 1);
-    assert_eq!(write(&all, 1, "two"), 2);
-    for node in &nodes {
-        until("a replica has the write", || (node.shared.value(1)? == "two").then_some(()));
-    }
-    let at = leader(&all);
+    let (_dirs, nodes) = three();
+    assert_eq!(write(&nodes, 1, "one"), 1);
+    assert_eq!(write(&nodes, 1, "two"), 2);
+    until_all_have(&nodes, "two");
+    let at = leader(&nodes);
     for (i, node) in nodes.iter().enumerate() {
-        let group = node.group.clone();
-        let lease = node.run(async move { group.read_lease().await });
+        let lease = node.run(node.group.read_lease());
         match lease {
             Ok(lease) => assert!(i == at && lease.still_held()),
             Err(error) => assert_eq!(error, ProposeError::NotLeader { leader: Some(nodes[at].id) }),
@@ -37,28 +34,17 @@ fn a_write_reaches_every_replica_and_reads_need_the_leader() {
 
 #[test]
 fn acked_is_durable_when_all_hosts_die_at_once() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
+    let (dirs, mut nodes) = three();
     for i in 0..50 {
-        let all: Vec<&Node> = nodes.iter().collect();
-        write(&all, i % 5, &format!("value {i}"));
+        write(&nodes, i % 5, &format!("value {i}"));
     }
 
-    let writes: u64 = (0..5)
-        .map(|register| nodes[leader(&nodes.iter().collect::<Vec<_>>())].shared.writes(register))
-        .sum();
+    let writes: u64 = (0..5).map(|register| nodes[leader(&nodes)].shared.writes(register)).sum();
     assert_eq!(writes, 50);
 
-    let ids: Vec<(NodeId, _)> = nodes.into_iter().map(|node| (node.id, node.kill())).collect();
-    let nodes: Vec<Node> = ids
-        .into_iter()
-        .zip(&dirs)
-        .map(|((id, address), dir)| Node::start(dir.path().to_owned(), id, Some(address)))
-        .collect();
-    let all: Vec<&Node> = nodes.iter().collect();
-    introduce(&all);
+    restart_all(&mut nodes, &dirs, |_| {});
 
-    let at = leader(&all);
+    let at = leader(&nodes);
     for register in 0..5u64 {
         assert_eq!(
             nodes[at].shared.value(register).unwrap(),
@@ -74,21 +60,14 @@ const LEASE: Duration = Duration::from_secs(1);
 #[test]
 fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
     const WRITES: u64 = 200;
-    let dirs = dirs(3);
-    let mut nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    write(&all, 0, "first");
+    let (dirs, mut nodes) = three();
+    write(&nodes, 0, "first");
 
-    let node = &nodes[leader(&all)];
+    let node = &nodes[leader(&nodes)];
     let entries = || node.group.status().last_log.expect("there is a log").index;
-    let (before, group) = (entries(), node.group.clone());
-    let answers = node.run(async move {
-        let proposals = (0..WRITES).map(|number| {
-            let group = group.clone();
-            async move { group.propose(command(number % 2, &number.to_string())).await }
-        });
-        futures_util::future::join_all(proposals).await
-    });
+    let before = entries();
+    let propose = |number: u64| node.group.propose(command(number % 2, &number.to_string()));
+    let answers = node.run(futures_util::future::join_all((0..WRITES).map(propose)));
 
     let told: Vec<u64> =
         answers.iter().map(|answer| answer.clone().expect("written").get_u64_le()).collect();
@@ -116,33 +95,25 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
     };
     nodes.iter().for_each(|node| until("a replica has all writes", || is_right(node)));
 
-    let known: Vec<_> = nodes.drain(..).map(|node| (node.id, node.kill())).collect();
-    for (dir, (id, address)) in dirs.iter().zip(known) {
-        nodes.push(Node::start(dir.path().to_owned(), id, Some(address)));
-    }
-    introduce(&nodes.iter().collect::<Vec<_>>());
+    restart_all(&mut nodes, &dirs, |_| {});
     nodes.iter().for_each(|node| until("a replica has read them from its log", || is_right(node)));
 }
 
 #[test]
 fn an_idle_leader_keeps_its_lease_without_a_message_of_the_group() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    write(&all, 1, "one");
-    for node in &nodes {
-        until("a replica has the write", || (node.shared.value(1)? == "one").then_some(()));
-    }
+    let (_dirs, nodes) = three();
+    write(&nodes, 1, "one");
+    until_all_have(&nodes, "one");
     let sent = || nodes.iter().map(|node| node.count("appends_sent")).sum::<u64>();
     // If the machine stalls, the lease may be lost. Then try again.
     until("three leases pass with the same leader and no append", || {
-        let (at, term, before) = (leader(&all), all[leader(&all)].group.status().term, sent());
+        let (at, term, before) =
+            (leader(&nodes), nodes[leader(&nodes)].group.status().term, sent());
         let begun = Instant::now();
         while begun.elapsed() < 3 * LEASE {
             std::thread::sleep(LEASE / 50);
         }
-        let group = nodes[at].group.clone();
-        let lease = nodes[at].run(async move { group.read_lease().await.ok() })?;
+        let lease = nodes[at].run(nodes[at].group.read_lease()).ok()?;
         let is_leased = format!("{lease:?}").contains("by_lease: true");
         (is_leased && nodes[at].group.status().term == term && sent() == before).then_some(())
     });
@@ -150,15 +121,14 @@ fn an_idle_leader_keeps_its_lease_without_a_message_of_the_group() {
 
 #[test]
 fn the_first_write_after_a_pause_is_answered() {
-    let dirs = dirs(4);
-    let mut nodes = three(&dirs);
-    nodes.push(Node::start(dirs[3].path().to_owned(), NodeId(9), None));
-    let all: Vec<&Node> = nodes.iter().collect();
-    introduce(&all);
+    let spare = tempfile::tempdir().unwrap();
+    let (_dirs, mut nodes) = three();
+    nodes.push(Node::start(&spare, NodeId(9), None));
+    introduce(&nodes);
     // The leader has had no message for three leases. Try again if the machine stalled.
     let after_a_pause = |work: &dyn Fn(&Node)| {
         until("a pause under one leader", || {
-            let node = &nodes[leader(&all[..3])];
+            let node = &nodes[leader(&nodes[..3])];
             let term = node.group.status().term;
             std::thread::sleep(3 * LEASE);
             let is_led = || node.role() == Role::Leader && node.group.status().term == term;
@@ -167,42 +137,33 @@ fn the_first_write_after_a_pause_is_answered() {
     };
     after_a_pause(&|node| assert_eq!(node.propose(1, "one"), Ok(1)));
     after_a_pause(&|node| {
-        let group = node.group.clone();
-        node.run(async move { group.change_members(&[NodeId(9)], &[]).await })
-            .expect("the members are changed");
+        node.run(node.group.change_members(&[NodeId(9)], &[])).expect("the members are changed");
     });
 }
 
 #[test]
 fn a_follower_that_starts_into_an_idle_group_applies_what_is_committed() {
-    let dirs = dirs(3);
-    let mut nodes = three(&dirs);
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "one");
-    let at = (leader(&nodes.iter().collect::<Vec<_>>()) + 1) % 3;
-    let gone = nodes.remove(at);
-    let id = gone.id;
-    let address = gone.kill();
-    let back = Node::start(dirs[at].path().to_owned(), id, Some(address));
-    nodes.push(back);
-    introduce(&nodes.iter().collect::<Vec<_>>());
+    let (dirs, mut nodes) = three();
+    write(&nodes, 1, "one");
+    let at = (leader(&nodes) + 1) % 3;
+    let (id, address) = (nodes[at].id, nodes.remove(at).kill());
+    nodes.push(Node::start(&dirs[at], id, Some(address)));
+    introduce(&nodes);
     until("the follower has the write", || (nodes[2].shared.value(1)? == "one").then_some(()));
 }
 
 #[test]
 fn a_follower_whose_log_takes_little_at_once_catches_up() {
-    let dirs = dirs(3);
-    let mut nodes = three(&dirs);
+    let (dirs, mut nodes) = three();
     let value = "x".repeat(256 << 10);
-    let at = (leader(&nodes.iter().collect::<Vec<_>>()) + 1) % 3;
-    let gone = nodes.remove(at);
-    let id = gone.id;
-    let address = gone.kill();
+    let at = (leader(&nodes) + 1) % 3;
+    let (id, address) = (nodes[at].id, nodes.remove(at).kill());
     for i in 0..40 {
-        write(&nodes.iter().collect::<Vec<_>>(), i, &value);
+        write(&nodes, i, &value);
     }
     let little = |config: &mut RaftConfig| config.wal.queue_bytes = 1 << 20;
-    nodes.push(Node::start_with(dirs[at].path().to_owned(), id, Some(address), little));
-    introduce(&nodes.iter().collect::<Vec<_>>());
+    nodes.push(Node::start_with(&dirs[at], id, Some(address), little));
+    introduce(&nodes);
     until("the follower has all of them", || {
         assert_ne!(nodes[2].role(), Role::Stopped);
         (0..40).all(|i| nodes[2].shared.writes(i) == 1).then_some(())
@@ -216,10 +177,9 @@ fn proposals_that_would_overfill_the_log_wait() {
     // Each entry needs a sync of its own, which makes the log slower than the callers.
     let little =
         |config: &mut RaftConfig| (config.wal.queue_bytes, config.wal.batch_bytes) = (64 << 10, 1);
-    let node = Node::start_with(dirs[0].path().to_owned(), NodeId(1), None, little);
+    let node = Node::start_with(&dirs[0], NodeId(1), None, little);
     introduce(&[&node]);
-    let group = node.group.clone();
-    node.run(async move { group.bootstrap(&[NodeId(1)]).await.unwrap() });
+    node.run(node.group.bootstrap(&[NodeId(1)])).unwrap();
     leader(&[&node]);
 
     let value = "x".repeat(4 << 10);
@@ -247,17 +207,15 @@ fn proposals_that_would_overfill_the_log_wait() {
 
 #[test]
 fn a_leader_whose_state_machine_panics_makes_way() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    write(&all, 1, "one");
-    let at = leader(&all);
+    let (_dirs, nodes) = three();
+    write(&nodes, 1, "one");
+    let at = leader(&nodes);
     nodes[at].shared.panic_next();
     assert_eq!(nodes[at].propose(2, "two"), Err(ProposeError::Unknown));
     // No more is proposed to that host. It must find out by itself, and its heartbeats must end.
     until("it is reported as stopped", || (nodes[at].role() == Role::Stopped).then_some(()));
     until("it is counted", || (nodes[at].count("replicas_ended") == 1).then_some(()));
-    let others: Vec<&Node> = all.iter().copied().filter(|node| node.id != nodes[at].id).collect();
+    let others: Vec<&Node> = nodes.iter().filter(|node| node.id != nodes[at].id).collect();
     assert_eq!(write(&others, 1, "three"), 2);
     assert_eq!(others[leader(&others)].shared.value(2).unwrap(), "two", "it was logged");
 }
@@ -268,8 +226,7 @@ fn a_replica_whose_state_machine_fails_says_why() {
     let node = alone(&dirs[0], None);
     node.shared.fail_next();
     assert!(node.propose(1, "one").is_err());
-    let group = node.group.clone();
-    let why = node.run(async move { group.stopped().await });
+    let why = node.run(node.group.stopped());
     assert!(why.contains("this replica was told to fail"), "{why}");
     until("it is reported as stopped", || (node.role() == Role::Stopped).then_some(()));
 }
@@ -293,41 +250,33 @@ fn no_checkpoint_begins_after_one_that_has_failed() {
 
 #[test]
 fn a_dead_leader_is_replaced_and_catches_up_by_log() {
-    let dirs = dirs(3);
-    let mut nodes = three(&dirs);
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "before");
-    let at = leader(&nodes.iter().collect::<Vec<_>>());
-    let dead = nodes.remove(at);
-    let id = dead.id;
-    let address = dead.kill();
-    assert_eq!(write(&nodes.iter().collect::<Vec<_>>(), 1, "after"), 2);
-    let back = Node::start(dirs[at].path().to_owned(), id, Some(address));
-    nodes.push(back);
-    introduce(&nodes.iter().collect::<Vec<_>>());
+    let (dirs, mut nodes) = three();
+    write(&nodes, 1, "before");
+    let at = leader(&nodes);
+    let (id, address) = (nodes[at].id, nodes.remove(at).kill());
+    assert_eq!(write(&nodes, 1, "after"), 2);
+    nodes.push(Node::start(&dirs[at], id, Some(address)));
+    introduce(&nodes);
     until("the old leader has caught up", || (nodes[2].shared.value(1)? == "after").then_some(()));
     assert_eq!(nodes[2].shared.writes(1), 2);
 }
 
 #[test]
 fn a_follower_behind_the_purged_log_gets_a_snapshot() {
-    let dirs = dirs(3);
-    let mut nodes = three(&dirs);
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "before");
-    let at = leader(&nodes.iter().collect::<Vec<_>>());
+    let (dirs, mut nodes) = three();
+    write(&nodes, 1, "before");
+    let at = leader(&nodes);
     let away = (at + 1) % 3;
-    let gone = nodes.remove(away);
-    let id = gone.id;
-    let address = gone.kill();
+    let (id, address) = (nodes[away].id, nodes.remove(away).kill());
     for i in 0..40 {
-        write(&nodes.iter().collect::<Vec<_>>(), 2 + i, "while away");
+        write(&nodes, 2 + i, "while away");
     }
     for node in &nodes {
-        let group = node.group.clone();
-        node.run(async move { group.checkpoint().await.unwrap() });
+        node.run(node.group.checkpoint()).unwrap();
     }
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "after");
-    nodes.push(Node::start(dirs[away].path().to_owned(), id, Some(address)));
-    introduce(&nodes.iter().collect::<Vec<_>>());
+    write(&nodes, 1, "after");
+    nodes.push(Node::start(&dirs[away], id, Some(address)));
+    introduce(&nodes);
     until("the follower has the snapshot and the log after it", || {
         let shared = &nodes[2].shared;
         (shared.value(1)? == "after" && (0..40).all(|i| shared.writes(2 + i) == 1)).then_some(())
@@ -338,18 +287,16 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot() {
 fn replay_after_a_checkpoint_is_idempotent() {
     let dirs = dirs(1);
     let start = |address| {
-        let node = Node::start(dirs[0].path().to_owned(), NodeId(1), address);
+        let node = Node::start(&dirs[0], NodeId(1), address);
         introduce(&[&node]);
         node
     };
     let node = start(None);
-    let group = node.group.clone();
-    node.run(async move { group.bootstrap(&[NodeId(1)]).await.unwrap() });
+    node.run(node.group.bootstrap(&[NodeId(1)])).unwrap();
     for i in 0..10 {
         assert_eq!(write(&[&node], 1, "x"), i + 1);
     }
-    let group = node.group.clone();
-    node.run(async move { group.checkpoint().await.unwrap() });
+    node.run(node.group.checkpoint()).unwrap();
     for i in 10..20 {
         assert_eq!(write(&[&node], 1, "y"), i + 1);
     }
@@ -366,10 +313,9 @@ const QUARTER: usize = 256 << 10;
 /// Starts a host with a group of its own, which makes a checkpoint after each MiB.
 fn alone(dir: &tempfile::TempDir, address: Option<SocketAddr>) -> Node {
     let often = |config: &mut RaftConfig| config.checkpoint_log_bytes = 4 * QUARTER as u64;
-    let node = Node::start_with(dir.path().to_owned(), NodeId(1), address, often);
+    let node = Node::start_with(dir, NodeId(1), address, often);
     introduce(&[&node]);
-    let group = node.group.clone();
-    node.run(async move { group.bootstrap(&[NodeId(1)]).await.unwrap() });
+    node.run(node.group.bootstrap(&[NodeId(1)])).unwrap();
     leader(&[&node]);
     node
 }
@@ -411,31 +357,26 @@ fn a_shutdown_in_order_leaves_nothing_to_replay() {
 
 #[test]
 fn leadership_can_be_transferred() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    write(&all, 1, "one");
+    let (_dirs, nodes) = three();
+    write(&nodes, 1, "one");
     // On a slow disk a transfer may fail. Then an election decides, and the test asks again.
     let to = until("leadership is transferred", || {
-        let from = leader(&all);
+        let from = leader(&nodes);
         let to = (from + 1) % 3;
-        let (group, target) = (nodes[from].group.clone(), nodes[to].id);
-        nodes[from].run(async move { group.transfer_leadership(target).await.ok() }).map(|()| to)
+        nodes[from].run(nodes[from].group.transfer_leadership(nodes[to].id)).ok().map(|()| to)
     });
-    until("the new leader leads", || (leader(&all) == to).then_some(()));
-    assert_eq!(write(&all, 1, "two"), 2);
+    until("the new leader leads", || (leader(&nodes) == to).then_some(()));
+    assert_eq!(write(&nodes, 1, "two"), 2);
 }
 
 #[test]
 fn a_leader_that_removes_itself_makes_way() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
+    let (_dirs, nodes) = three();
     let mut all: Vec<&Node> = nodes.iter().collect();
     let old = all.remove(leader(&all));
     until("it is removed", || {
-        let (node, removed) = (nodes.iter().find(|node| node.role() == Role::Leader)?, old.id);
-        let group = node.group.clone();
-        node.run(async move { group.change_members(&[], &[removed]).await.ok() })
+        let node = nodes.iter().find(|node| node.role() == Role::Leader)?;
+        node.run(node.group.change_members(&[], &[old.id])).ok()
     });
     assert_eq!(write(&all, 1, "one"), 1);
     until("it may be deleted", || (!old.group.is_in_touch()).then_some(()));
@@ -443,8 +384,7 @@ fn a_leader_that_removes_itself_makes_way() {
 
 #[test]
 fn a_leader_that_is_removed_during_its_transfer_may_be_deleted() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
+    let (_dirs, nodes) = three();
     let mut others: Vec<&Node> = nodes.iter().collect();
     write(&others, 1, "one");
     let old = others.remove(leader(&others));
@@ -452,12 +392,10 @@ fn a_leader_that_is_removed_during_its_transfer_may_be_deleted() {
     // The old leader is cut off, so it does not hear of its successor.
     introduce(&others);
     introduce(&[old]);
-    let (group, target) = (old.group.clone(), others[0].id);
-    old.run(async move { drop(group.transfer_leadership(target).await) });
+    drop(old.run(old.group.transfer_leadership(others[0].id)));
     until("it is removed", || {
         let node = others.iter().find(|node| node.role() == Role::Leader)?;
-        let (group, removed) = (node.group.clone(), old.id);
-        node.run(async move { group.change_members(&[], &[removed]).await.ok() })
+        node.run(node.group.change_members(&[], &[old.id])).ok()
     });
 
     until("it may be deleted", || (!old.group.is_in_touch()).then_some(()));
@@ -465,43 +403,36 @@ fn a_leader_that_is_removed_during_its_transfer_may_be_deleted() {
 
 #[test]
 fn a_removed_leader_changes_no_members() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
+    let (_dirs, nodes) = three();
     let added = until("a leader has removed itself", || {
         let node = nodes.iter().find(|node| node.role() == Role::Leader)?;
-        let group = node.group.clone();
-        node.run(async move {
-            group.change_members(&[], &[group.node()]).await.ok()?;
-            Some(group.add_learner(NodeId(9)).await)
-        })
+        node.run(node.group.change_members(&[], &[node.id])).ok()?;
+        Some(node.run(node.group.add_learner(NodeId(9))))
     });
     assert!(matches!(added, Err(RaftError::NotLeader(_))), "{added:?}");
 }
 
 #[test]
 fn a_member_is_replaced_by_an_empty_newcomer() {
-    let dirs = dirs(4);
-    let mut nodes = three(&dirs);
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "one");
-    let at = leader(&nodes.iter().collect::<Vec<_>>());
+    let spare = tempfile::tempdir().unwrap();
+    let (_dirs, mut nodes) = three();
+    write(&nodes, 1, "one");
+    let at = leader(&nodes);
     let away = (at + 1) % 3;
-    let gone = nodes.remove(away);
-    let removed = gone.id;
-    gone.kill();
-    nodes.push(Node::start(dirs[3].path().to_owned(), NodeId(9), None));
-    let all: Vec<&Node> = nodes.iter().collect();
-    introduce(&all);
+    let removed = nodes[away].id;
+    nodes.remove(away).kill();
+    nodes.push(Node::start(&spare, NodeId(9), None));
+    introduce(&nodes);
     until("the members are changed", || {
-        let node = &nodes[leader(&all)];
-        let group = node.group.clone();
-        node.run(async move { group.change_members(&[NodeId(9)], &[removed]).await.ok() })
+        let node = &nodes[leader(&nodes)];
+        node.run(node.group.change_members(&[NodeId(9)], &[removed])).ok()
     });
     until("the newcomer votes and has the data", || {
         let status = nodes[2].group.status();
         let votes = status.voters.contains(&NodeId(9)) && !status.voters.contains(&removed);
         (votes && nodes[2].shared.value(1)? == "one").then_some(())
     });
-    assert_eq!(write(&all, 1, "two"), 2);
+    assert_eq!(write(&nodes, 1, "two"), 2);
 }
 
 /// Raft votes for any candidate whose log is not older than the voter's, and every log is at least
@@ -509,18 +440,18 @@ fn a_member_is_replaced_by_an_empty_newcomer() {
 /// acknowledged writes.
 #[test]
 fn an_empty_replica_does_not_vote_in_place_of_the_lost_one() {
-    let dirs = dirs(4);
-    let mut nodes = three(&dirs);
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "one");
+    let spare = tempfile::tempdir().unwrap();
+    let (dirs, mut nodes) = three();
+    write(&nodes, 1, "one");
     let behind = nodes.remove(2);
     let (id, address) = (behind.id, behind.shut_down());
-    write(&nodes.iter().collect::<Vec<_>>(), 1, "two");
+    write(&nodes, 1, "two");
     let lost = nodes.remove(1);
     let anew = NodeId::new(lost.id.host(), lost.id.number() + 1);
     assert_eq!((anew.host(), anew.number(), anew.to_string()), (HostId(2), 1, "2.1".to_owned()));
-    let replaced = Node::start(dirs[3].path().to_owned(), anew, Some(lost.kill()));
+    let replaced = Node::start(&spare, anew, Some(lost.kill()));
     nodes.remove(0).kill();
-    let behind = Node::start(dirs[2].path().to_owned(), id, Some(address));
+    let behind = Node::start(&dirs[2], id, Some(address));
     introduce(&[&behind, &replaced]);
     until("it has asked for votes", || (behind.count("elections") >= 5).then_some(()));
     assert_ne!(behind.role(), Role::Leader, "it lacks a write that was acknowledged");
@@ -528,24 +459,20 @@ fn an_empty_replica_does_not_vote_in_place_of_the_lost_one() {
 
 #[test]
 fn a_cut_off_leader_refuses_reads_and_the_rest_elect() {
-    let dirs = dirs(3);
-    let nodes = three(&dirs);
-    let all: Vec<&Node> = nodes.iter().collect();
-    write(&all, 1, "one");
-    let at = leader(&all);
-    let group = nodes[at].group.clone();
-    let lease = nodes[at].run(async move { group.read_lease().await.unwrap() });
+    let (_dirs, nodes) = three();
+    write(&nodes, 1, "one");
+    let at = leader(&nodes);
+    let lease = nodes[at].run(nodes[at].group.read_lease()).unwrap();
     // Now no peer can reach the leader, and it can reach no peer.
     nodes[at].host.set_addresses(HashMap::new());
-    let others: Vec<&Node> = all.iter().copied().filter(|node| node.id != nodes[at].id).collect();
+    let others: Vec<&Node> = nodes.iter().filter(|node| node.id != nodes[at].id).collect();
     introduce(&others);
     until("the lease runs out", || (!lease.still_held()).then_some(()));
-    let group = nodes[at].group.clone();
-    let read = nodes[at].run(async move { group.read_lease().await });
+    let read = nodes[at].run(nodes[at].group.read_lease());
     assert!(matches!(read, Err(ProposeError::NotLeader { .. })), "{read:?}");
     assert_eq!(write(&others, 1, "two"), 2);
     assert!(!lease.still_held());
-    introduce(&all);
+    introduce(&nodes);
     until("the old leader follows", || {
         (nodes[at].role() == Role::Follower && nodes[at].shared.value(1)? == "two").then_some(())
     });

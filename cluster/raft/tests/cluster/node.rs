@@ -1,9 +1,9 @@
 //! Several hosts in one process, connected over loopback. Each runs on a runtime of its own.
 //! Dropping that runtime is close to `kill -9`: nothing is flushed, and every socket is reset.
 
+use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use spline_raft::{
 };
 use spline_types::Level;
 use spline_wire::Identity;
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
@@ -34,18 +35,18 @@ pub(crate) struct Node {
 
 impl Node {
     /// Starts a host and its replica. A restarted host can get its old address.
-    pub(crate) fn start(dir: PathBuf, id: NodeId, address: Option<SocketAddr>) -> Node {
+    pub(crate) fn start(dir: &TempDir, id: NodeId, address: Option<SocketAddr>) -> Node {
         Node::start_with(dir, id, address, |_| {})
     }
 
     /// Like [`Node::start`], with a changed configuration.
     pub(crate) fn start_with(
-        dir: PathBuf,
+        dir: &TempDir,
         id: NodeId,
         address: Option<SocketAddr>,
         change: impl FnOnce(&mut RaftConfig),
     ) -> Node {
-        let mut config = RaftConfig::new(dir.join("raft"), id.host());
+        let mut config = RaftConfig::new(dir.path().join("raft"), id.host());
         config.wal.segment_bytes = 4 << 20;
         config.wal.spare_segments = 1;
         change(&mut config);
@@ -57,7 +58,7 @@ impl Node {
         let (address, group, shared, host, metrics) = runtime.block_on(async move {
             let mut metrics = Registry::default();
             let host = RaftHost::open(config, &mut metrics).await.unwrap();
-            let machine = Machine::open(&dir.join("state"));
+            let machine = Machine::open(&dir.path().join("state"));
             let shared = machine.shared.clone();
             let group = host.start_group(GROUP, id, Box::new(machine)).await.unwrap();
             let listen = address.unwrap_or_else(|| spline_harness::ports::free(1).unwrap()[0]);
@@ -80,21 +81,16 @@ impl Node {
 
     /// Shuts the host down.
     pub(crate) fn shut_down(self) -> SocketAddr {
-        let host = self.host.clone();
-        self.run(async move { host.shutdown().await });
+        self.run(self.host.shutdown());
         self.kill()
     }
 
-    pub(crate) fn run<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> T {
+    pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.as_ref().unwrap().block_on(work)
     }
 
     pub(crate) fn propose(&self, register: u64, value: &str) -> Result<u64, ProposeError> {
-        let (group, command) = (self.group.clone(), command(register, value));
-        let answer = self.run(async move { group.propose(command).await })?;
+        let answer = self.run(self.group.propose(command(register, value)))?;
         Ok(u64::from_le_bytes(answer.as_ref().try_into().unwrap()))
     }
 
@@ -143,7 +139,8 @@ async fn serve(listener: TcpListener, host: RaftHost) {
     }
 }
 
-pub(crate) fn introduce(nodes: &[&Node]) {
+pub(crate) fn introduce(nodes: &[impl Borrow<Node>]) {
+    let nodes = Vec::from_iter(nodes.iter().map(Borrow::<Node>::borrow));
     let address = |node: &&Node| Address { socket: node.address, store: String::new() };
     let book: HashMap<HostId, Address> =
         nodes.iter().map(|node| (node.id.host(), address(node))).collect();
@@ -163,52 +160,64 @@ pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> 
 }
 
 /// The index of the node that leads and has applied an entry of its term.
-pub(crate) fn leader(nodes: &[&Node]) -> usize {
+pub(crate) fn leader(nodes: &[impl Borrow<Node>]) -> usize {
+    let leads =
+        |node: &Node| node.role() == Role::Leader && node.run(node.group.read_lease()).is_ok();
     until("a leader that can be read from", || {
-        nodes.iter().position(|node| {
-            node.role() == Role::Leader && {
-                let group = node.group.clone();
-                node.run(async move { group.read_lease().await.is_ok() })
-            }
-        })
+        nodes.iter().map(Borrow::<Node>::borrow).position(leads)
     })
 }
 
 /// Proposes to whichever node leads, until one answers.
-pub(crate) fn write(nodes: &[&Node], register: u64, value: &str) -> u64 {
-    until("a write is answered", || nodes[leader(nodes)].propose(register, value).ok())
+pub(crate) fn write(nodes: &[impl Borrow<Node>], register: u64, value: &str) -> u64 {
+    until("a write is answered", || nodes[leader(nodes)].borrow().propose(register, value).ok())
 }
 
 /// Starts three hosts of one group and waits for a leader.
-pub(crate) fn three(dirs: &[tempfile::TempDir]) -> Vec<Node> {
-    three_with(dirs, |_| {})
+pub(crate) fn three() -> (Vec<TempDir>, Vec<Node>) {
+    three_with(|_| {})
 }
 
 /// Like [`three`], with a changed configuration.
-pub(crate) fn three_with(dirs: &[tempfile::TempDir], change: fn(&mut RaftConfig)) -> Vec<Node> {
-    let start =
-        |i: usize| Node::start_with(dirs[i].path().to_owned(), NodeId(i as u64 + 1), None, change);
-    bootstrap((0..3).map(start).collect())
+pub(crate) fn three_with(change: fn(&mut RaftConfig)) -> (Vec<TempDir>, Vec<Node>) {
+    let dirs = dirs(3);
+    let start = |(id, dir)| Node::start_with(dir, NodeId(id), None, change);
+    let nodes = bootstrap((1..).zip(&dirs).map(start).collect());
+    (dirs, nodes)
+}
+
+/// Kills all hosts at once, and starts them again at their old addresses.
+pub(crate) fn restart_all(nodes: &mut Vec<Node>, dirs: &[TempDir], change: fn(&mut RaftConfig)) {
+    let killed: Vec<_> = nodes.drain(..).map(|node| (node.id, node.kill())).collect();
+    for ((id, address), dir) in killed.into_iter().zip(dirs) {
+        nodes.push(Node::start_with(dir, id, Some(address), change));
+    }
+    introduce(nodes.as_slice());
+}
+
+/// Waits until register 1 has this value on every replica.
+pub(crate) fn until_all_have(nodes: &[Node], value: &str) {
+    for node in nodes {
+        until("a replica has the write", || (node.shared.value(1)? == value).then_some(()));
+    }
 }
 
 /// Makes one group of new hosts and waits for a leader.
 pub(crate) fn bootstrap(nodes: Vec<Node>) -> Vec<Node> {
-    let all: Vec<&Node> = nodes.iter().collect();
-    introduce(&all);
+    introduce(&nodes);
     let members: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     for node in &nodes {
-        let (group, members) = (node.group.clone(), members.clone());
-        node.run(async move { group.bootstrap(&members).await.unwrap() });
+        node.run(node.group.bootstrap(&members)).unwrap();
     }
 
     // Each has begun an election. One that does not follow yet may still depose the leader.
     until("all hosts follow one leader", || {
-        let leader = Some(all[leader(&all)].id);
-        all.iter().all(|node| node.group.status().leader == leader).then_some(())
+        let leader = Some(nodes[leader(&nodes)].id);
+        nodes.iter().all(|node| node.group.status().leader == leader).then_some(())
     });
     nodes
 }
 
-pub(crate) fn dirs(count: usize) -> Vec<tempfile::TempDir> {
+pub(crate) fn dirs(count: usize) -> Vec<TempDir> {
     (0..count).map(|_| tempfile::tempdir().unwrap()).collect()
 }

@@ -19,17 +19,13 @@ fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<
         let queue = thread.queue().with_faults(move |access| {
             let mut hangs = hangs.clone();
             async move {
-                hangs
-                    .wait_for(|hangs| !hangs)
-                    .await
-                    .map(|_| access.bytes)
-                    .map_err(std::io::Error::other)
+                hangs.wait_for(|hangs| !hangs).await.map_err(std::io::Error::other)?;
+                Ok(access.bytes)
             }
         });
-        let node =
-            Node::start_with(dirs[at].path().to_owned(), NodeId(at as u64 + 1), None, |config| {
-                config.wal.queue = Some(queue)
-            });
+        let node = Node::start_with(&dirs[at], NodeId(at as u64 + 1), None, |config| {
+            config.wal.queue = Some(queue)
+        });
         node.host.set_thresholds(Thresholds { stall_after, ..Thresholds::default() });
         node
     };
@@ -51,10 +47,8 @@ fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
         assert_eq!(nodes[0].shared.value(1).unwrap(), "new");
         assert!(nodes[0].shared.holds() > 0 && nodes[0].count("applied_early") > 0);
 
-        let group = nodes[0].group.clone();
-        let early = nodes[0].run(async move {
-            tokio::time::timeout(Duration::from_millis(300), group.checkpoint()).await
-        });
+        let (limit, checkpoint) = (Duration::from_millis(300), nodes[0].group.checkpoint());
+        let early = nodes[0].run(async { tokio::time::timeout(limit, checkpoint).await });
         assert!(early.is_err(), "a checkpoint has passed the log");
 
         hangs.send_replace(false);
@@ -65,16 +59,12 @@ fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
 #[test]
 fn the_leader_transfers_and_serves_no_stale_read() {
     with_group(Thresholds::default().stall_after, |nodes, hangs| {
-        let group = nodes[0].group.clone();
-        let lease = nodes[0].run(async move { group.read_lease().await }).expect("it leads");
+        let lease = nodes[0].run(nodes[0].group.read_lease()).expect("it leads");
         hangs.send_replace(true);
         nodes[0].propose(2, "makes the disk's queue wait").expect("a majority has it");
 
         write(&nodes[1..], 1, "new");
-        let group = nodes[0].group.clone();
-        assert!(
-            !lease.still_held() && nodes[0].run(async move { group.read_lease().await }).is_err()
-        );
+        assert!(!lease.still_held() && nodes[0].run(nodes[0].group.read_lease()).is_err());
         assert_eq!(
             (nodes[0].role(), nodes[0].host.symptom()),
             (Role::Follower, Some(Symptom::Disk))

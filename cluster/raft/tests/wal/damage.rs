@@ -2,12 +2,12 @@
 //! off.
 
 use bytes::Bytes;
+use spline_raft::wal::WalError;
 use spline_raft::wal::format::{BatchHeader, SEGMENT_HEADER};
-use spline_raft::wal::{WalDone, WalError};
 use spline_raft::{GroupId, LogCommand};
 
-use crate::model::{Model, Step, entry};
-use crate::sim::{Image, SimDisk, config, open};
+use crate::model::{Model, Step, append_durably, entry};
+use crate::sim::{Image, SimDisk, config, empty_log, open};
 
 /// A log of a few acknowledged batches, and the model's state after each of them.
 struct Sample {
@@ -19,16 +19,13 @@ struct Sample {
 }
 
 fn sample() -> Sample {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     let mut models = vec![Model::default()];
     for round in 0..4u64 {
         let mut model = models.last().unwrap().clone();
         let entry = entry(round, 300 + 100 * round as usize, round as u8);
         model.step(1, &Step::Append(entry.clone()));
-        let (done, receiver) = WalDone::oneshot();
-        wal.append(GroupId(1), vec![entry], done);
-        receiver.blocking_recv().unwrap().unwrap();
+        append_durably(&wal, GroupId(1), entry);
         models.push(model);
     }
     let crashed = disk.image();
@@ -77,9 +74,7 @@ fn a_cut_log_goes_on_and_forgets_what_was_cut() {
     image.get_mut(&name).unwrap()[batches[3].0 + 100] ^= 1;
     let disk = SimDisk::new(image);
     let (wal, _) = open(&disk, config()).unwrap();
-    let (done, receiver) = WalDone::oneshot();
-    wal.append(GroupId(1), vec![entry(3, 10, 9)], done);
-    receiver.blocking_recv().unwrap().unwrap();
+    append_durably(&wal, GroupId(1), entry(3, 10, 9));
     let mut model = models[3].clone();
     model.step(1, &Step::Append(entry(3, 10, 9)));
     assert_eq!(recover(disk.image()).unwrap(), model);
@@ -138,12 +133,9 @@ fn after_a_clean_close_damage_to_the_last_records_is_reported_too() {
 
 #[test]
 fn a_missing_segment_inside_is_reported() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     for index in 0..40 {
-        let (done, receiver) = WalDone::oneshot();
-        wal.append(GroupId(1), vec![entry(index, 1500, 1)], done);
-        receiver.blocking_recv().unwrap().unwrap();
+        append_durably(&wal, GroupId(1), entry(index, 1500, 1));
     }
     wal.close();
     let image = disk.image();
@@ -163,12 +155,9 @@ fn a_missing_segment_inside_is_reported() {
 
 #[test]
 fn a_record_damaged_while_open_is_refused_by_reads() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     for index in 0..40 {
-        let (done, receiver) = WalDone::oneshot();
-        wal.append(GroupId(1), vec![entry(index, 1000, 1)], done);
-        receiver.blocking_recv().unwrap().unwrap();
+        append_durably(&wal, GroupId(1), entry(index, 1000, 1));
     }
     assert!(wal.read_cached(GroupId(1), 0..1, 1).is_none(), "evicted");
     assert!(wal.read_cached(GroupId(1), 39..40, 1).is_some(), "the newest stay");
@@ -193,7 +182,6 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
         Bytes::from(other[&name][found[0].0..found[0].0 + 512].repeat(6))
     };
 
-    let (done, receiver) = WalDone::oneshot();
     // A header of 48 and one of 32 bytes, and 432 bytes of data, put the copy at the start of the
     // next sector.
     let forged = spline_raft::wal::WalEntry {
@@ -201,8 +189,7 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
         header: Bytes::from(vec![0; 432]),
         command: LogCommand::new(Bytes::new(), foreign),
     };
-    wal.append(GroupId(1), vec![forged], done);
-    receiver.blocking_recv().unwrap().unwrap();
+    append_durably(&wal, GroupId(1), forged);
 
     let mut image = disk.image();
     let start = found[3].0 + found[3].1;

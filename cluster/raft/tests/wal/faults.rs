@@ -13,7 +13,7 @@ use spline_raft::{GroupId, LogCommand};
 use tokio::sync::oneshot::Receiver;
 
 use crate::model::{Model, entry};
-use crate::sim::{Image, SimDisk, config, open};
+use crate::sim::{Image, SimDisk, config, empty_log, open};
 
 fn append(wal: &Wal, group: u32, index: u64, bytes: usize) -> Receiver<io::Result<()>> {
     let (done, receiver) = WalDone::oneshot();
@@ -29,8 +29,7 @@ fn until(condition: impl Fn() -> bool) {
 
 #[test]
 fn a_failed_write_poisons_for_good() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     append(&wal, 1, 0, 100).blocking_recv().unwrap().unwrap();
     disk.settle();
     assert!(wal.failed().now_or_never().is_none());
@@ -72,29 +71,24 @@ fn a_purge_makes_room_while_entries_wait_for_it() {
     let disk = SimDisk::new(Image::new());
     disk.set_room(3);
     let (wal, _) = open(&disk, config()).unwrap();
-    let mut waiting: Vec<_> = (0..60).map(|index| append(&wal, 1, index, 1000)).collect();
+    let waiting: Vec<_> = (0..60).map(|index| append(&wal, 1, index, 1000)).collect();
     let (mut durable, mut purged) = (0, 0);
 
     // Three segments hold about 25 of these entries. Each purge of durable entries lets more in.
     // There is one purge at a time, because a queue of many would take the room.
-    for (index, receiver) in waiting.drain(..).enumerate() {
-        let mut receiver = receiver;
-        loop {
-            match receiver.try_recv() {
-                Ok(outcome) => {
-                    outcome.unwrap();
-                    durable = index as u64;
-                    break;
-                }
-                Err(_) => {
-                    if !wal.spare() && durable > purged {
-                        wal.purge(GroupId(1), durable, Bytes::from_static(b"p"));
-                        purged = durable;
-                    }
-                    thread::yield_now();
-                }
+    for (index, mut receiver) in waiting.into_iter().enumerate() {
+        let outcome = loop {
+            if let Ok(outcome) = receiver.try_recv() {
+                break outcome;
             }
-        }
+            if !wal.spare() && durable > purged {
+                wal.purge(GroupId(1), durable, Bytes::from_static(b"p"));
+                purged = durable;
+            }
+            thread::yield_now();
+        };
+        outcome.unwrap();
+        durable = index as u64;
     }
 
     wal.close();
@@ -120,7 +114,7 @@ fn pinning(wal: &Wal) -> Vec<GroupId> {
 
 #[test]
 fn the_groups_in_the_way_are_named() {
-    let (wal, _) = open(&SimDisk::new(Image::new()), config()).unwrap();
+    let (_disk, wal) = empty_log();
     append(&wal, 7, 0, 10).blocking_recv().unwrap().unwrap();
     assert!(wal.pinning().is_empty());
     for index in 0..80 {
@@ -135,7 +129,7 @@ fn the_groups_in_the_way_are_named() {
 
 #[test]
 fn what_does_not_continue_the_log_or_fit_is_refused_alone() {
-    let (wal, _) = open(&SimDisk::new(Image::new()), config()).unwrap();
+    let (_disk, wal) = empty_log();
     append(&wal, 1, 0, 10).blocking_recv().unwrap().unwrap();
     for refused in [append(&wal, 1, 2, 10), append(&wal, 1, 0, 10), append(&wal, 1, 1, 16 << 10)] {
         let error = refused.blocking_recv().unwrap().unwrap_err();
@@ -153,8 +147,7 @@ fn a_contradictory_configuration_is_refused() {
 
 #[test]
 fn the_last_handle_may_die_on_the_committing_thread() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (_disk, wal) = empty_log();
     let (sender, receiver) = mpsc::channel();
     let (go, gone) = mpsc::channel::<()>();
     let inside = wal.clone();
@@ -197,7 +190,7 @@ fn a_real_directory_in_every_write_mode() {
 
 #[test]
 fn reads_are_bounded_but_never_empty_handed() {
-    let (wal, _) = open(&SimDisk::new(Image::new()), config()).unwrap();
+    let (_disk, wal) = empty_log();
     let receivers: Vec<_> = (0..5).map(|index| append(&wal, 1, index, 1000)).collect();
     assert_eq!(wal.read(GroupId(1), 0..5, 1).unwrap().len(), 1);
     assert_eq!(wal.read(GroupId(1), 1..4, u64::MAX).unwrap().len(), 3);

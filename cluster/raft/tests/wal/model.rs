@@ -13,7 +13,7 @@ use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::blobs::{check_nothing_is_left_over, open_with_blobs};
-use crate::sim::{Image, SimDisk, config, open};
+use crate::sim::{Image, SimDisk, config, empty_log, open};
 
 /// One record, as it is given to the log.
 #[derive(Clone, Debug)]
@@ -92,6 +92,13 @@ pub(crate) fn entry(index: u64, bytes: usize, fill: u8) -> WalEntry {
     WalEntry { index, header: Bytes::from(index.to_be_bytes().to_vec()), command }
 }
 
+/// Appends an entry, and waits until it is durable.
+pub(crate) fn append_durably(wal: &Wal, group: GroupId, entry: WalEntry) {
+    let (done, receiver) = WalDone::oneshot();
+    wal.append(group, vec![entry], done);
+    receiver.blocking_recv().unwrap().unwrap();
+}
+
 /// A random operation. Its indexes are adjusted when it is applied.
 #[derive(Clone, Debug)]
 enum RandomOp {
@@ -137,18 +144,8 @@ struct LogRun {
 
 impl LogRun {
     fn begin(disk: SimDisk, wal: Wal, model: Model) -> LogRun {
-        let (start, steps, waiting) = (model.clone(), Vec::new(), Vec::new());
-        LogRun {
-            disk,
-            wal,
-            open: true,
-            start,
-            model,
-            steps,
-            waiting,
-            acked: BTreeMap::new(),
-            dead: BTreeSet::new(),
-        }
+        let (steps, waiting, acked, dead) = Default::default();
+        LogRun { disk, wal, open: true, start: model.clone(), model, steps, waiting, acked, dead }
     }
 
     fn note(&mut self, group: u32, step: Step) {
@@ -344,14 +341,11 @@ proptest! {
 
 #[test]
 fn a_long_life_recycles_its_segments() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     let group = GroupId(1);
     wal.save_vote(GroupId(9), Bytes::from_static(b"an idle group's vote"), WalDone::Nobody);
     for index in 0..600 {
-        let (done, receiver) = WalDone::oneshot();
-        wal.append(group, vec![entry(index, 900, 1)], done);
-        receiver.blocking_recv().unwrap().unwrap();
+        append_durably(&wal, group, entry(index, 900, 1));
         wal.purge(group, index, Bytes::from_static(b"p"));
     }
     wal.close();
@@ -363,15 +357,12 @@ fn a_long_life_recycles_its_segments() {
 
 #[test]
 fn a_void_purge_does_not_stand_for_the_latest() {
-    let disk = SimDisk::new(Image::new());
-    let (wal, _) = open(&disk, config()).unwrap();
+    let (disk, wal) = empty_log();
     let latest = Bytes::from_static(b"latest");
     wal.purge(GroupId(1), 30, latest.clone());
     // Fills the log into a later segment.
     for index in 0..16 {
-        let (done, receiver) = WalDone::oneshot();
-        wal.append(GroupId(2), vec![entry(index, 1000, 1)], done);
-        receiver.blocking_recv().unwrap().unwrap();
+        append_durably(&wal, GroupId(2), entry(index, 1000, 1));
     }
     wal.purge(GroupId(1), 1, Bytes::from_static(b"void"));
     // The first segment is needed only for the latest purge of group 1, which is written again.

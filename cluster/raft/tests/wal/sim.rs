@@ -29,6 +29,13 @@ pub(crate) fn open(disk: &SimDisk, config: WalConfig) -> Result<(Wal, RecoveredL
     Wal::open_on(Arc::new(disk.clone()), config, &mut Registry::default())
 }
 
+/// Opens a log on an empty disk.
+pub(crate) fn empty_log() -> (SimDisk, Wal) {
+    let disk = SimDisk::new(Image::new());
+    let (wal, _) = open(&disk, config()).unwrap();
+    (disk, wal)
+}
+
 /// The content of all files.
 pub(crate) type Image = BTreeMap<String, Vec<u8>>;
 

@@ -55,14 +55,8 @@ impl Peer {
         let input = Box::pin(stream::unfold(input, |mut input| async {
             Some((input.recv().await?, input))
         }));
-        let answers = run(
-            To { group: GroupId(7), node: NodeId(2) },
-            Arc::default(),
-            link,
-            metrics,
-            is_batching,
-            input,
-        );
+        let to = To { group: GroupId(7), node: NodeId(2) };
+        let answers = run(to, Arc::default(), link, metrics, is_batching, input);
         Peer { requests, sender, receiver, answers: Box::pin(answers), begun: Instant::now() }
     }
 
