@@ -4,8 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn copysets_are_created_bootstrapped_once_and_routed() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
 
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
     assert_eq!(lab.register("store2", 7002, "z2").await, 2);
@@ -30,15 +29,13 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
     assert_eq!(settled.interval_ms, 500);
     assert!(settled.assignments.iter().all(|assignment| !assignment.bootstrap));
 
-    let routes =
-        lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
+    let routes = lab.routes(&[]).await;
     assert_eq!((routes.routes.len(), routes.chunkservers.len()), (12, 3));
     assert!(routes.routes.iter().all(|route| route.leader == route.members[0]));
-    let some =
-        lab.cluster.routes(pb::RoutesRequest { copysets: vec![5, 999] }).await.expect("routes");
-    assert_eq!(some.into_inner().routes.iter().map(|route| route.copyset).collect::<Vec<_>>(), [5]);
+    let some = lab.routes(&[5, 999]).await;
+    assert_eq!(some.routes.iter().map(|route| route.copyset).collect::<Vec<_>>(), [5]);
 
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert!(status.copysets.iter().all(|copyset| copyset.state == "healthy"));
     assert_eq!(
         status.chunkservers.iter().map(|server| server.leaders).collect::<Vec<_>>(),
@@ -55,7 +52,7 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
         ..Default::default()
     };
     lab.heartbeat(member, 7000 + member as u16, vec![replica(true)]).await;
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     let expected =
         format!("the replica on chunkserver {member} has failed, see its log and restart it");
     assert_eq!(
@@ -69,43 +66,36 @@ async fn copysets_are_created_bootstrapped_once_and_routed() {
     );
 
     lab.heartbeat(member, 7000 + member as u16, vec![replica(false)]).await;
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert_eq!(
         (status.copysets[0].state.as_str(), status.copysets[0].reason.as_str()),
         ("healthy", "")
     );
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_chunkserver_with_another_election_time_is_refused() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
     for (time, says) in [(2000, "election_max_ms=2000 cluster=1000"), (0, "upgrade it")] {
-        let refused = lab.try_register("store2", 7002, "z2", time).await.expect_err("differs");
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert!(refused.message().contains(says), "{}", refused.message());
+        unmet(lab.try_register("store2", 7002, "z2", time).await, says);
     }
-    lab.mds.shutdown().await;
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::start(lab.stop().await, config()).await;
     // Before the others have reported, the server assigns nothing.
     lab.heartbeat(1, 7001, Vec::new()).await;
     lab.try_register("store2", 7002, "z2", 2000).await.expect_err("it is kept");
     assert_eq!(lab.register("store2", 7002, "z2").await, 2);
-    lab.mds.shutdown().await;
 }
 
 /// Three chunkservers without a configured zone, as after a quick manual setup.
 #[tokio::test]
 async fn chunkservers_in_one_zone_are_told_and_can_be_moved_apart() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
         assert_eq!(lab.register(&format!("store{id}"), port, "default").await, id);
     }
 
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert_eq!(
         (status.writes.as_str(), status.warnings.len(), status.copysets.len()),
         ("wait", 1, 0)
@@ -114,55 +104,37 @@ async fn chunkservers_in_one_zone_are_told_and_can_be_moved_apart() {
 
     // They restart with different zones.
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
-        let request = pb::HeartbeatRequest {
-            chunkserver_id: id,
-            address: format!("127.0.0.1:{port}"),
-            zone: format!("z{id}"),
-            ..Default::default()
-        };
+        let request = pb::HeartbeatRequest { zone: format!("z{id}"), ..heartbeat_of(id, port) };
         lab.cluster.heartbeat(request).await.expect("is taken");
     }
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert_eq!(status.copysets.len(), 12);
     assert_eq!(
         status.chunkservers.iter().map(|server| server.zone.as_str()).collect::<Vec<_>>(),
         ["z1", "z2", "z3"]
     );
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_chunkserver_that_listens_everywhere_must_say_where_it_is() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     for address in ["0.0.0.0:7001", "[::]:7001"] {
-        let request = pb::RegisterRequest {
-            address: address.into(),
-            zone: "z1".into(),
-            store_uuid: "store1".into(),
-            election_max_ms: 1000,
-            ..Default::default()
-        };
+        let request =
+            pb::RegisterRequest { address: address.into(), ..registration("store1", 7001, "z1") };
         let refused = lab.cluster.register(request).await.expect_err("leads every host to itself");
         assert_eq!(refused.code(), Code::FailedPrecondition, "it should end, not try again");
         assert!(refused.message().contains("set advertise"), "{refused}");
     }
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
-    let moved = pb::HeartbeatRequest {
-        chunkserver_id: 1,
-        address: "0.0.0.0:7001".into(),
-        ..Default::default()
-    };
+    let moved = pb::HeartbeatRequest { address: "0.0.0.0:7001".into(), ..heartbeat_of(1, 7001) };
     let refused = lab.cluster.heartbeat(moved).await.expect_err("leads every host to itself");
     assert!(refused.message().contains("set advertise"), "{refused}");
-    lab.mds.shutdown().await;
 }
 
 /// A new or a known chunkserver has a copy of another one's configuration.
 #[tokio::test]
 async fn the_address_of_a_chunkserver_that_serves_is_nobody_else_s() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     lab.lead_all().await;
 
     let refused = lab.try_register("store4", 7002, "z4", 1000).await.expect_err("2 serves there");
@@ -180,23 +152,19 @@ async fn the_address_of_a_chunkserver_that_serves_is_nobody_else_s() {
         "it moved there"
     );
 
-    let routes =
-        lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
+    let routes = lab.routes(&[]).await;
     let at: Vec<_> =
         routes.chunkservers.iter().map(|server| (server.id, server.address.as_str())).collect();
     assert_eq!(at, [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002"), (3, "127.0.0.1:7003")]);
 
     lab.heartbeat(3, 7004, Vec::new()).await;
     lab.heartbeat(2, 7003, Vec::new()).await;
-    lab.mds.shutdown().await;
 }
 
 /// An empty directory may be the mount point of a disk that is not mounted.
 #[tokio::test]
 async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab =
-        Lab::start(Config { down_after: Duration::from_secs(1), ..config(dir.path()) }).await;
+    let mut lab = Lab::with(Config { down_after: Duration::from_secs(1), ..config() }).await;
     lab.lead_all().await;
 
     let start = Instant::now();
@@ -235,11 +203,8 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
     // The disk is found and used at another address: its replicas that were not rebuilt yet are
     // used again.
     lab.heartbeat(3, 7005, Vec::new()).await;
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
-    let states = |status: &pb::StatusReply| {
-        status.chunkservers.iter().map(|server| server.state.clone()).collect::<Vec<_>>()
-    };
-    assert_eq!(states(&status)[2], "up");
+    let status = lab.status().await;
+    assert_eq!(status.chunkservers[2].state, "up");
 
     let start = Instant::now();
     while lab.cluster.remove(lose(true)).await.is_err() {
@@ -286,12 +251,10 @@ async fn a_new_disk_takes_the_place_of_another_when_that_is_declared_lost() {
     let removed = lab.heartbeat(3, 7005, vec![report, unknown]).await.removed;
     assert_eq!(removed, [pb::RemovedReplica { copyset: replaced.copyset, replica: 3 }]);
 
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert!(
         status.warnings.iter().any(|warning| warning.kind == "unknown_replicas"),
         "999 is kept"
     );
-    let routes = lab.cluster.routes(pb::RoutesRequest { copysets: vec![replaced.copyset] }).await;
-    assert_eq!(routes.expect("routes").into_inner().routes[0].members, [1, 2, 4]);
-    lab.mds.shutdown().await;
+    assert_eq!(lab.routes(&[replaced.copyset]).await.routes[0].members, [1, 2, 4]);
 }

@@ -4,26 +4,17 @@ use super::*;
 
 fn request(copysets: Vec<pb::CopysetReport>, last: &pb::HeartbeatReply) -> pb::HeartbeatRequest {
     let pb::HeartbeatReply { book_digest, assignments_digest, .. } = *last;
-    pb::HeartbeatRequest {
-        chunkserver_id: 1,
-        address: "127.0.0.1:7001".into(),
-        copysets,
-        book_digest,
-        assignments_digest,
-        ..Default::default()
-    }
+    pb::HeartbeatRequest { copysets, book_digest, assignments_digest, ..heartbeat_of(1, 7001) }
 }
 
 fn counted(lab: &Lab, name: &str) -> usize {
-    let mut text = String::new();
-    encode(&mut text, &lab.registry).expect("encodes");
+    let text = metrics(&lab.registry);
     text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("is counted")
 }
 
 #[tokio::test]
 async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(Config { initial_chunkservers: 6, ..config(dir.path()) }).await;
+    let mut lab = Lab::with(Config { initial_chunkservers: 6, ..config() }).await;
     for id in 1..=6 {
         lab.register(&format!("store{id}"), 7000 + id, &format!("z{id}")).await;
     }
@@ -52,13 +43,11 @@ async fn a_heartbeat_looks_at_its_own_rows_and_gets_only_lists_that_have_changed
         (0, own),
         "a copyset must not be bootstrapped any more"
     );
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_new_leader_asks_for_all_usage_in_four_parts() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(Config { copysets: 100, ..config(dir.path()) }).await;
+    let mut lab = Lab::with(Config { copysets: 100, ..config() }).await;
     lab.lead_all().await;
     let volume_id = lab.create("a", GIB).await.expect("created").id;
     let mut wanted = Vec::new();
@@ -80,26 +69,16 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
         assert_eq!(lab.get("a").await.expect("there").bytes_stored, stored);
     }
     assert_eq!(counted(&lab, "spline_mds_usage_pairs_total"), 100);
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_new_cluster_has_the_newest_level_with_its_first_copysets() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut lab = Lab::start(Config { replicas: 1, copysets: 1, ..config(dir.path()) }).await;
-    let newest_level = spline_types::Level::newest().get();
-    let request = pb::RegisterRequest {
-        address: "127.0.0.1:7001".into(),
-        zone: "z1".into(),
-        store_uuid: "store1".into(),
-        election_max_ms: 1000,
-        newest_level,
-        ..Default::default()
-    };
+    let mut lab = Lab::with(Config { replicas: 1, copysets: 1, ..config() }).await;
+    let newest_level = Level::newest().get();
+    let request = pb::RegisterRequest { newest_level, ..registration("store1", 7001, "z1") };
     lab.cluster.register(request).await.expect("registers");
 
-    let status =
-        lab.cluster.status(pb::StatusRequest::default()).await.expect("answers").into_inner();
+    let status = lab.status().await;
     assert_eq!((status.level, status.copysets.len()), (newest_level, 1));
     assert_eq!(status.chunkservers[0].host, "127.0.0.1");
 }

@@ -20,10 +20,12 @@ use spline_rpc::mds as pb;
 use spline_rpc::mds::cluster_client::ClusterClient;
 use spline_rpc::mds::sessions_client::SessionsClient;
 use spline_rpc::mds::volumes_client::VolumesClient;
-use std::path::Path;
+use spline_types::Level;
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
-use tonic::Code;
+use tempfile::TempDir;
 use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
 
 /// Time limit for a condition on a busy machine.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -35,12 +37,14 @@ struct Lab {
     volumes: VolumesClient,
     sessions: SessionsClient,
     cluster: ClusterClient,
+    channel: Channel,
+    dir: TempDir,
 }
 
-fn config(dir: &Path) -> Config {
+/// The lab sets the directory.
+fn config() -> Config {
     Config {
         admin_socket: "".into(),
-        data_dir: dir.to_path_buf(),
         listen: ([127, 0, 0, 1], 0).into(),
         copysets: 12,
         lease: Duration::from_secs(2),
@@ -51,7 +55,16 @@ fn config(dir: &Path) -> Config {
 }
 
 impl Lab {
-    async fn start(config: Config) -> Self {
+    async fn new() -> Self {
+        Self::with(config()).await
+    }
+
+    async fn with(config: Config) -> Self {
+        Self::start(tempfile::tempdir().expect("directory"), config).await
+    }
+
+    async fn start(dir: TempDir, config: Config) -> Self {
+        let config = Config { data_dir: dir.path().into(), ..config };
         let mut registry = Registry::default();
         let mds = Mds::start(config, &mut registry).await.expect("starts");
         let endpoint = format!("http://{}", mds.address());
@@ -62,27 +75,34 @@ impl Lab {
             registry,
             volumes: VolumesClient::new(channel.clone()),
             sessions: SessionsClient::new(channel.clone()),
-            cluster: ClusterClient::new(channel),
+            cluster: ClusterClient::new(channel.clone()),
+            channel,
+            dir,
         }
     }
 
+    async fn stop(self) -> TempDir {
+        self.mds.shutdown().await;
+        self.dir
+    }
+
     async fn create(&mut self, name: &str, size_bytes: u64) -> Result<pb::Volume, Code> {
-        let request =
-            pb::CreateVolumeRequest { name: name.into(), size_bytes, ..Default::default() };
-        self.volumes
-            .create(request)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.code())
+        coded(self.volumes.create(creation(name, size_bytes)).await)
     }
 
     async fn get(&mut self, name: &str) -> Result<pb::Volume, Code> {
-        let request = pb::GetVolumeRequest { name: name.into() };
-        self.volumes
-            .get(request)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.code())
+        coded(self.volumes.get(pb::GetVolumeRequest { name: name.into() }).await)
+    }
+
+    async fn rename(&mut self, name: &str, new_name: &str, force: bool) -> Result<(), Status> {
+        let request =
+            pb::RenameVolumeRequest { name: name.into(), new_name: new_name.into(), force };
+        self.volumes.rename(request).await.map(drop)
+    }
+
+    async fn delete(&mut self, name: &str, force: bool) -> Result<(), Status> {
+        let request = pb::DeleteVolumeRequest { name: name.into(), force, ..Default::default() };
+        self.volumes.delete(request).await.map(drop)
     }
 
     async fn open(
@@ -91,29 +111,14 @@ impl Lab {
         gateway: &str,
         force: bool,
     ) -> Result<pb::OpenSessionReply, Code> {
-        let request = pb::OpenSessionRequest {
-            volume: volume.into(),
-            gateway: gateway.into(),
-            force,
-            ..Default::default()
-        };
-        self.sessions
-            .open(request)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.code())
+        let request = pb::OpenSessionRequest { force, ..opening(volume, gateway) };
+        coded(self.sessions.open(request).await)
     }
 
     /// Opens `volume` if it has this id.
-    async fn open_known(
-        &mut self,
-        volume: &str,
-        id: u64,
-    ) -> Result<pb::OpenSessionReply, tonic::Status> {
-        let (volume, gateway) = (volume.into(), "g".into());
-        let request =
-            pb::OpenSessionRequest { volume, gateway, known_id: Some(id), ..Default::default() };
-        self.sessions.open(request).await.map(tonic::Response::into_inner)
+    async fn open_known(&mut self, volume: &str, id: u64) -> Result<pb::OpenSessionReply, Status> {
+        let request = pb::OpenSessionRequest { known_id: Some(id), ..opening(volume, "g") };
+        self.sessions.open(request).await.map(Response::into_inner)
     }
 
     /// Opens a volume to resume a session. Returns the new session, and since when its run lasts.
@@ -123,12 +128,8 @@ impl Lab {
         gateway: &str,
         epoch: u64,
     ) -> Result<(u64, u64), String> {
-        let request = pb::OpenSessionRequest {
-            volume: volume.into(),
-            gateway: gateway.into(),
-            resumed_epoch: Some(epoch),
-            ..Default::default()
-        };
+        let request =
+            pb::OpenSessionRequest { resumed_epoch: Some(epoch), ..opening(volume, gateway) };
         let reply = self.sessions.open(request).await.map_err(|status| {
             assert_eq!(status.code(), Code::FailedPrecondition);
             status.message().to_owned()
@@ -139,25 +140,19 @@ impl Lab {
 
     /// Opens a volume as the successor of a session.
     async fn follow(&mut self, volume: &str, gateway: &str, newest: u64) -> Result<u64, Code> {
-        let (volume, gateway) = (volume.into(), gateway.into());
-        let request = pb::OpenSessionRequest {
-            volume,
-            gateway,
-            newest_epoch: Some(newest),
-            ..Default::default()
-        };
-        let reply = self.sessions.open(request).await.map_err(|status| status.code())?;
-        Ok(reply.into_inner().epoch)
+        let request =
+            pb::OpenSessionRequest { newest_epoch: Some(newest), ..opening(volume, gateway) };
+        Ok(coded(self.sessions.open(request).await)?.epoch)
+    }
+
+    async fn close(&mut self, volume_id: u64, epoch: u64) {
+        self.sessions.close(pb::CloseSessionRequest { volume_id, epoch }).await.expect("closed");
     }
 
     async fn renew(&mut self, gateway: &str, volume_id: u64, epoch: u64) -> pb::RenewedSession {
         let sessions = vec![pb::SessionRef { volume_id, epoch }];
-        let request = pb::RenewSessionsRequest {
-            gateway: gateway.into(),
-            sessions,
-            place: None,
-            ..Default::default()
-        };
+        let request =
+            pb::RenewSessionsRequest { gateway: gateway.into(), sessions, ..Default::default() };
         let renewed =
             self.sessions.renew(request).await.expect("renews").into_inner().sessions.remove(0);
         assert_eq!(
@@ -168,10 +163,26 @@ impl Lab {
         renewed
     }
 
+    async fn until_lease_ends(&mut self, volume: &str) {
+        let start = Instant::now();
+        while self.get(volume).await.expect("there").session.expect("open").lease_left_ms > 0 {
+            assert!(start.elapsed() < LIMIT, "the lease does not run out");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
     async fn allocate(&mut self, volume_id: u64, epoch: u64, index: u32) -> Result<Vec<u32>, Code> {
         let request = pb::AllocateSegmentRequest { volume_id, epoch, index };
-        let reply = self.sessions.allocate_segment(request).await;
-        reply.map(|segment| segment.into_inner().copysets).map_err(|status| status.code())
+        Ok(coded(self.sessions.allocate_segment(request).await)?.copysets)
+    }
+
+    async fn status(&mut self) -> pb::StatusReply {
+        self.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner()
+    }
+
+    async fn routes(&mut self, copysets: &[u32]) -> pb::RoutesReply {
+        let request = pb::RoutesRequest { copysets: copysets.to_vec() };
+        self.cluster.routes(request).await.expect("routes").into_inner()
     }
 
     async fn register(&mut self, store: &str, port: u16, zone: &str) -> u32 {
@@ -184,14 +195,8 @@ impl Lab {
         port: u16,
         zone: &str,
         election_max_ms: u64,
-    ) -> Result<u32, tonic::Status> {
-        let request = pb::RegisterRequest {
-            address: format!("127.0.0.1:{port}"),
-            zone: zone.into(),
-            store_uuid: store.into(),
-            election_max_ms,
-            ..Default::default()
-        };
+    ) -> Result<u32, Status> {
+        let request = pb::RegisterRequest { election_max_ms, ..registration(store, port, zone) };
         Ok(self.cluster.register(request).await?.into_inner().chunkserver_id)
     }
 
@@ -206,22 +211,13 @@ impl Lab {
 
     async fn try_heartbeat(
         &mut self,
-        chunkserver_id: u32,
+        id: u32,
         port: u16,
         copysets: Vec<pb::CopysetReport>,
     ) -> Result<pb::HeartbeatReply, Code> {
-        let request = pb::HeartbeatRequest {
-            chunkserver_id,
-            address: format!("127.0.0.1:{port}"),
-            capacity_bytes: 100 * GIB,
-            copysets,
-            ..Default::default()
-        };
-        self.cluster
-            .heartbeat(request)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.code())
+        let request =
+            pb::HeartbeatRequest { capacity_bytes: 100 * GIB, copysets, ..heartbeat_of(id, port) };
+        coded(self.cluster.heartbeat(request).await)
     }
 
     /// Registers chunkservers 1 to 3. The first member of each copyset reports that it leads.
@@ -251,4 +247,55 @@ fn leads(id: u32, term: u64, members: &[u64]) -> pb::CopysetReport {
         members: members.to_vec(),
         ..Default::default()
     }
+}
+
+fn creation(name: &str, size_bytes: u64) -> pb::CreateVolumeRequest {
+    pb::CreateVolumeRequest { name: name.into(), size_bytes, ..Default::default() }
+}
+
+/// From a build that tells no level.
+fn opening(volume: &str, gateway: &str) -> pb::OpenSessionRequest {
+    pb::OpenSessionRequest { volume: volume.into(), gateway: gateway.into(), ..Default::default() }
+}
+
+fn newest_opening(volume: &str, gateway: &str) -> pb::OpenSessionRequest {
+    pb::OpenSessionRequest { newest_level: Level::newest().get(), ..opening(volume, gateway) }
+}
+
+fn registration(store: &str, port: u16, zone: &str) -> pb::RegisterRequest {
+    pb::RegisterRequest {
+        address: format!("127.0.0.1:{port}"),
+        zone: zone.into(),
+        store_uuid: store.into(),
+        election_max_ms: 1000,
+        ..Default::default()
+    }
+}
+
+fn heartbeat_of(chunkserver_id: u32, port: u16) -> pb::HeartbeatRequest {
+    let address = format!("127.0.0.1:{port}");
+    pb::HeartbeatRequest { chunkserver_id, address, ..Default::default() }
+}
+
+fn metrics(registry: &Registry) -> String {
+    let mut text = String::new();
+    encode(&mut text, registry).expect("encodes");
+    text
+}
+
+fn coded<T>(reply: Result<Response<T>, Status>) -> Result<T, Code> {
+    reply.map(Response::into_inner).map_err(|status| status.code())
+}
+
+#[track_caller]
+fn refused<T: Debug>(result: Result<T, Status>, code: Code, words: &str) -> Status {
+    let status = result.unwrap_err();
+    assert!(status.code() == code && status.message().contains(words), "{status}");
+    status
+}
+
+/// Refused for a precondition.
+#[track_caller]
+fn unmet<T: Debug>(result: Result<T, Status>, words: &str) -> Status {
+    refused(result, Code::FailedPrecondition, words)
 }

@@ -7,8 +7,12 @@ use tokio::sync::watch;
 
 const HOST: &str = "nqn.2026-01.com.example:a";
 
-fn channel(lab: &Lab) -> Channel {
-    Channel::from_shared(format!("http://{}", lab.mds.address())).expect("address").connect_lazy()
+/// A server with the volume `a`.
+async fn with_volume(config: Config) -> (Lab, NvmeClient) {
+    let mut lab = Lab::with(config).await;
+    lab.create("a", GIB).await.expect("created");
+    let nvme = NvmeClient::new(lab.channel.clone());
+    (lab, nvme)
 }
 
 fn address(host: u32) -> String {
@@ -30,7 +34,7 @@ impl Portal {
     async fn start_beside(lab: &Lab, host: u32, gateway_socket: &'static str) -> Self {
         let (leaving, is_leaving) = watch::channel(false);
         let (tell, told) = watch::channel(pb::PortalPollReply::default());
-        let mut client = NvmeClient::new(channel(lab));
+        let mut client = NvmeClient::new(lab.channel.clone());
         tokio::spawn(async move {
             while !tell.is_closed() {
                 let last = tell.borrow().clone();
@@ -91,10 +95,7 @@ fn export(portals: &[u32]) -> pb::ExportNvmeRequest {
 
 #[tokio::test]
 async fn changes_reach_the_portals_and_outlast_a_restart() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
-    let mut nvme = NvmeClient::new(channel(&lab));
-    lab.create("a", GIB).await.expect("created");
+    let (mut lab, mut nvme) = with_volume(config()).await;
     let [mut one, two, three] =
         [Portal::start(&lab, 1).await, Portal::start(&lab, 2).await, Portal::start(&lab, 3).await];
 
@@ -115,8 +116,7 @@ async fn changes_reach_the_portals_and_outlast_a_restart() {
 
     nvme.export(export(&[2])).await.expect("exported");
     drop((one, two, three));
-    lab.mds.shutdown().await;
-    let lab = Lab::start(config(dir.path())).await;
+    let lab = Lab::start(lab.stop().await, config()).await;
     Portal::start(&lab, 2)
         .await
         .until(|it| it.orders[0].nqn == made.nqn && it.orders[0].serve)
@@ -125,10 +125,7 @@ async fn changes_reach_the_portals_and_outlast_a_restart() {
 
 #[tokio::test]
 async fn portals_of_one_gateway_are_reported_and_selected_last() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
-    let mut nvme = NvmeClient::new(channel(&lab));
-    lab.create("a", GIB).await.expect("created");
+    let (lab, mut nvme) = with_volume(config()).await;
     let _portals = [
         Portal::start_beside(&lab, 1, "/run/a.sock").await,
         Portal::start_beside(&lab, 2, "/run/a.sock").await,
@@ -149,10 +146,7 @@ async fn portals_of_one_gateway_are_reported_and_selected_last() {
 
 #[tokio::test]
 async fn a_mistyped_host_nqn_is_refused_or_reported() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
-    let mut nvme = NvmeClient::new(channel(&lab));
-    lab.create("a", GIB).await.expect("created");
+    let (lab, mut nvme) = with_volume(config()).await;
     let _portal = Portal::start(&lab, 1).await;
     nvme.export(export(&[1])).await.expect("exported");
     let deny = |host: &str| pb::DenyNvmeRequest { volume: "a".into(), host: host.into() };
@@ -189,17 +183,13 @@ mod soak {
         while !text.contains(&format!("spline_warning{{kind=\"{kind}\"}} 1")) {
             assert!(start.elapsed() < LIMIT, "{kind}: {text}");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            text.clear();
-            encode(&mut text, &lab.registry).expect("encodes");
+            text = metrics(&lab.registry);
         }
     }
 
     #[tokio::test]
     async fn an_export_without_a_portal_says_that_none_runs() {
-        let dir = tempfile::tempdir().expect("directory");
-        let mut lab = Lab::start(config(dir.path())).await;
-        let mut nvme = NvmeClient::new(channel(&lab));
-        lab.create("a", GIB).await.expect("created");
+        let (_lab, mut nvme) = with_volume(config()).await;
 
         let refused = nvme.export(export(&[])).await.expect_err("has no portal");
         assert!(refused.message().contains("no portal runs"), "{refused}");
@@ -207,11 +197,8 @@ mod soak {
 
     #[tokio::test]
     async fn an_export_leaves_maintained_leaving_and_silent_portals() {
-        let dir = tempfile::tempdir().expect("directory");
-        let mut lab = Lab::start(Config { lease: LIMIT, ..config(dir.path()) }).await;
-        let (mut nvme, mut disks) =
-            (NvmeClient::new(channel(&lab)), DisksClient::new(channel(&lab)));
-        lab.create("a", GIB).await.expect("created");
+        let (mut lab, mut nvme) = with_volume(Config { lease: LIMIT, ..config() }).await;
+        let mut disks = DisksClient::new(lab.channel.clone());
         let [mut one, mut two, mut three] = [
             Portal::start(&lab, 1).await,
             Portal::start(&lab, 2).await,

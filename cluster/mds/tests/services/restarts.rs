@@ -5,21 +5,18 @@ use super::*;
 
 #[tokio::test]
 async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
-    let dir = tempfile::tempdir().expect("directory");
-    let long = Config { lease: Duration::from_secs(600), ..config(dir.path()) };
-    let mut lab = Lab::start(long.clone()).await;
+    let long = Config { lease: Duration::from_secs(600), ..config() };
+    let mut lab = Lab::with(long.clone()).await;
     lab.lead_all().await;
 
     let volume = lab.create("a", GIB).await.expect("created").id;
     let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
     let copysets = lab.allocate(volume, epoch, 0).await.expect("allocated");
-    let cluster =
-        lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner().cluster_id;
+    let cluster = lab.status().await.cluster_id;
     assert_eq!(cluster.len(), 32);
-    lab.mds.shutdown().await;
 
-    let mut lab = Lab::start(long).await;
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let mut lab = Lab::start(lab.stop().await, long).await;
+    let status = lab.status().await;
     assert_eq!((status.cluster_id, status.copysets.len(), status.volumes), (cluster, 12, 1));
     for (id, port) in [(1, 7001), (3, 7003)] {
         lab.heartbeat(id, port, Vec::new()).await;
@@ -35,15 +32,13 @@ async fn a_restart_keeps_everything_and_grants_a_lease_of_grace() {
         reply.assignments.iter().all(|assignment| !assignment.bootstrap),
         "never bootstrapped again"
     );
-    lab.mds.shutdown().await;
 }
 
 /// A metadata server with an empty directory gets calls from processes that know the previous
 /// cluster.
 #[tokio::test]
 async fn a_call_that_is_meant_for_another_cluster_changes_nothing() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     let reply = lab.cluster.status(pb::StatusRequest {}).await.expect("status");
     let own = ClusterId::named_in(reply.metadata()).expect("an answer names its cluster");
     assert_eq!(own.as_str(), reply.into_inner().cluster_id);
@@ -52,98 +47,65 @@ async fn a_call_that_is_meant_for_another_cluster_changes_nothing() {
     assert_eq!(ClusterId::named_in(refused.metadata()).as_ref(), Some(&own), "errors too");
 
     let create = |meant: &ClusterId| {
-        let volume =
-            pb::CreateVolumeRequest { name: "a".into(), size_bytes: GIB, ..Default::default() };
-        let mut request = tonic::Request::new(volume);
+        let mut request = tonic::Request::new(creation("a", GIB));
         meant.attach(request.metadata_mut());
         request
     };
     let other: ClusterId = "another".parse().expect("an id");
-    let refused = lab.volumes.create(create(&other)).await.expect_err("not meant for this one");
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    let says = refused.message();
-    assert!(
-        says.contains("mounted") && says.contains(&format!("cluster={own} expected=another")),
-        "{says}"
-    );
+    let refused = unmet(lab.volumes.create(create(&other)).await, "mounted");
+    assert!(refused.message().contains(&format!("cluster={own} expected=another")), "{refused}");
     assert_eq!(ClusterId::named_in(refused.metadata()).as_ref(), Some(&own));
     assert_eq!(lab.get("a").await, Err(Code::NotFound), "nothing was created");
     lab.volumes.create(create(&own)).await.expect("meant for this one");
-    let mut text = String::new();
-    encode(&mut text, &lab.registry).expect("encodes");
+    let text = metrics(&lab.registry);
     assert!(text.contains("spline_mds_strangers_total 1"), "{text}");
-    lab.mds.shutdown().await;
 }
 
 /// A chunkserver knows a newer state of the metadata than this server.
 #[tokio::test]
 async fn an_old_copy_gives_nothing_out_and_is_told_by_status_and_metrics() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     lab.lead_all().await;
     lab.create("a", GIB).await.expect("created");
 
-    let newer = pb::HeartbeatRequest {
-        chunkserver_id: 1,
-        address: "127.0.0.1:7001".into(),
-        revision: 1 << 40,
-        ..Default::default()
-    };
+    let newer = pb::HeartbeatRequest { revision: 1 << 40, ..heartbeat_of(1, 7001) };
     let refused = lab.cluster.heartbeat(newer).await.expect_err("it knows more");
     assert!(refused.message().contains("spline-mds restore"), "{refused}");
 
     assert_eq!(lab.create("b", GIB).await, Err(Code::Unavailable));
     assert_eq!(lab.open("a", "g1", false).await, Err(Code::Unavailable), "guests wait");
 
-    let status = lab.cluster.status(pb::StatusRequest {}).await.expect("status").into_inner();
+    let status = lab.status().await;
     assert_eq!(status.warnings[0].kind, "old_copy");
 
     let start = Instant::now();
     loop {
-        let mut text = String::new();
-        encode(&mut text, &lab.registry).expect("encodes");
+        let text = metrics(&lab.registry);
         if text.contains(r#"spline_mds_warnings{kind="old_copy"} 1"#) {
             break;
         }
         assert!(start.elapsed() < LIMIT, "the gauge does not tell it: {text}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_refused() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
 
     assert_eq!(lab.register("store1", 7001, "z1").await, 1);
-    let level = |reply: pb::HeartbeatReply| reply.level;
-    assert_eq!(
-        level(lab.heartbeat(1, 7001, Vec::new()).await),
-        0,
-        "hosts with the build before can join"
-    );
+    let first = lab.heartbeat(1, 7001, Vec::new()).await;
+    assert_eq!(first.level, 0, "hosts with the build before can join");
 
     // The metadata was restored from a backup that is older than the level.
-    let heartbeat = |newest_level, level| pb::HeartbeatRequest {
-        chunkserver_id: 1,
-        address: "127.0.0.1:7001".into(),
-        newest_level,
-        level,
-        ..Default::default()
-    };
+    let heartbeat =
+        |newest_level, level| pb::HeartbeatRequest { newest_level, level, ..heartbeat_of(1, 7001) };
     let reply = lab.cluster.heartbeat(heartbeat(1, 1)).await.expect("is taken").into_inner();
     assert_eq!(reply.level, 1);
 
-    let refused = lab.cluster.heartbeat(heartbeat(0, 0)).await.expect_err("an older build");
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("too old for the cluster"), "{refused}");
-    let refused = lab
-        .cluster
-        .heartbeat(heartbeat(9, 9))
-        .await
-        .expect_err("this build is older than the cluster");
-    assert!(refused.message().contains("level=9 known=0-6"), "{refused}");
+    unmet(lab.cluster.heartbeat(heartbeat(0, 0)).await, "too old for the cluster");
+    // This build is older than the cluster.
+    unmet(lab.cluster.heartbeat(heartbeat(9, 9)).await, "level=9 known=0-6");
 
     lab.create("a", GIB).await.expect("created");
     assert_eq!(lab.open("a", "old", false).await, Err(Code::Unavailable), "its guests wait");
@@ -151,10 +113,10 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
 
 #[tokio::test]
 async fn a_missing_log_is_an_error() {
-    let dir = tempfile::tempdir().expect("directory");
-    Lab::start(config(dir.path())).await.mds.shutdown().await;
+    let dir = Lab::new().await.stop().await;
     std::fs::remove_dir_all(dir.path().join("raft")).expect("removed");
-    let refused = Mds::start(config(dir.path()), &mut Registry::default()).await;
+    let config = Config { data_dir: dir.path().into(), ..config() };
+    let refused = Mds::start(config, &mut Registry::default()).await;
     let error = refused.err().expect("refused").to_string();
     assert!(error.contains("raft log is missing"), "{error}");
 }

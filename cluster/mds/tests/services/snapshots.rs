@@ -5,20 +5,11 @@ mod cuts;
 mod file_systems;
 mod takeovers;
 
-use super::{GIB, LIMIT, config, leads};
+use super::*;
 use pb::era_order::Order;
 use pb::eras_client::ErasClient;
-use pb::sessions_client::SessionsClient;
 use pb::snapshots_client::SnapshotsClient;
-use pb::volumes_client::VolumesClient;
-use prometheus_client::registry::Registry;
-use spline_mds::{Config, Mds};
-use spline_rpc::mds as pb;
-use spline_types::Level;
-use std::time::Duration;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
 const LONG: Duration = Duration::from_secs(600);
 const SHORT: Duration = Duration::from_millis(100);
@@ -27,50 +18,29 @@ struct Lab {
     mds: Mds,
     registry: Registry,
     channel: Channel,
-    dir: tempfile::TempDir,
+    dir: TempDir,
 }
 
 impl Lab {
-    async fn start(dir: tempfile::TempDir, lease: Duration) -> Self {
-        let config = Config { lease, replicas: 1, copysets: 1, ..config(dir.path()) };
-        let mut registry = Registry::default();
-        let mds = Mds::start(config, &mut registry).await.unwrap();
-        let channel = Channel::from_shared(format!("http://{}", mds.address()))
-            .unwrap()
-            .connect()
-            .await
-            .unwrap();
+    async fn start(dir: TempDir, lease: Duration) -> Self {
+        let config = Config { lease, replicas: 1, copysets: 1, ..config() };
+        let super::Lab { mds, registry, channel, dir, .. } = super::Lab::start(dir, config).await;
         Self { mds, registry, channel, dir }
     }
 
     /// A cluster at the newest level, with volumes `a` and `b`.
     async fn new(lease: Duration) -> Self {
         let lab = Self::start(tempfile::tempdir().unwrap(), lease).await;
-        let mut cluster = pb::cluster_client::ClusterClient::new(lab.channel.clone());
-        let (address, zone, store_uuid) = ("127.0.0.1:7001".into(), "z".into(), "s".into());
-        cluster
-            .register(pb::RegisterRequest {
-                address,
-                zone,
-                store_uuid,
-                election_max_ms: 1000,
-                ..Default::default()
-            })
-            .await
-            .unwrap();
+        lab.cluster().register(registration("s", 7001, "z")).await.unwrap();
 
         lab.report(Vec::new(), false).await;
         for name in ["a", "b"] {
             lab.create(name, false).await.unwrap();
         }
 
-        refused(lab.cut("a@s").await, Code::FailedPrecondition, "spline cluster upgrade");
-        refused(
-            lab.wait("h", None).await,
-            Code::FailedPrecondition,
-            "a migration needs a newer level",
-        );
-        cluster.upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
+        unmet(lab.cut("a@s").await, "spline cluster upgrade");
+        unmet(lab.wait("h", None).await, "a migration needs a newer level");
+        lab.cluster().upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
         lab
     }
 
@@ -80,6 +50,10 @@ impl Lab {
         let lab = Self::start(self.dir, lease).await;
         lab.report(Vec::new(), false).await;
         lab
+    }
+
+    fn cluster(&self) -> ClusterClient {
+        ClusterClient::new(self.channel.clone())
     }
 
     fn snapshots(&self) -> SnapshotsClient {
@@ -100,18 +74,12 @@ impl Lab {
 
     async fn report(&self, orders_done: Vec<pb::EraOrder>, full: bool) -> pb::HeartbeatReply {
         let request = pb::HeartbeatRequest {
-            chunkserver_id: 1,
-            address: "127.0.0.1:7001".into(),
             newest_level: Level::newest().get(),
             full,
             copysets: vec![pb::CopysetReport { orders_done, ..leads(1, 1, &[1]) }],
-            ..Default::default()
+            ..heartbeat_of(1, 7001)
         };
-        pb::cluster_client::ClusterClient::new(self.channel.clone())
-            .heartbeat(request)
-            .await
-            .unwrap()
-            .into_inner()
+        self.cluster().heartbeat(request).await.unwrap().into_inner()
     }
 
     async fn until_listed(&self, before: u64, eras: &[u64]) {
@@ -123,14 +91,7 @@ impl Lab {
     }
 
     async fn create(&self, name: &str, provisional: bool) -> Result<Response<pb::Volume>, Status> {
-        self.volumes()
-            .create(pb::CreateVolumeRequest {
-                name: name.into(),
-                size_bytes: GIB,
-                provisional,
-                ..Default::default()
-            })
-            .await
+        self.volumes().create(pb::CreateVolumeRequest { provisional, ..creation(name, GIB) }).await
     }
 
     async fn get(&self, name: &str) -> Result<pb::Volume, Status> {
@@ -141,15 +102,9 @@ impl Lab {
     }
 
     async fn remove(&self, name: &str, snapshots: &str) -> Result<(), Status> {
-        self.volumes()
-            .delete(pb::DeleteVolumeRequest {
-                name: name.into(),
-                force: false,
-                snapshots: snapshots.into(),
-                ..Default::default()
-            })
-            .await
-            .map(drop)
+        let (name, snapshots) = (name.into(), snapshots.into());
+        let request = pb::DeleteVolumeRequest { name, snapshots, ..Default::default() };
+        self.volumes().delete(request).await.map(drop)
     }
 
     async fn open(
@@ -157,14 +112,7 @@ impl Lab {
         name: &str,
         resumed_epoch: Option<u64>,
     ) -> Result<pb::OpenSessionReply, Status> {
-        let (volume, gateway, newest_level) = (name.into(), "g".into(), Level::newest().get());
-        let request = pb::OpenSessionRequest {
-            volume,
-            gateway,
-            newest_level,
-            resumed_epoch,
-            ..Default::default()
-        };
+        let request = pb::OpenSessionRequest { resumed_epoch, ..newest_opening(name, "g") };
         self.sessions().open(request).await.map(Response::into_inner)
     }
 
@@ -204,12 +152,8 @@ impl Lab {
 
     /// Each snapshot with its era.
     async fn list(&self, volume: &str, hidden: bool) -> String {
-        let request = pb::ListSnapshotsRequest {
-            volume: volume.into(),
-            hidden,
-            after: None,
-            ..Default::default()
-        };
+        let request =
+            pb::ListSnapshotsRequest { volume: volume.into(), hidden, ..Default::default() };
         let all = self.snapshots().list(request).await.unwrap().into_inner().snapshots;
         all.iter()
             .map(|one| format!("{}@{}:{}", one.volume, one.name, one.era))
@@ -223,6 +167,11 @@ impl Lab {
             .await
             .unwrap()
             .into_inner()
+    }
+
+    async fn roll_back(&self, name: &str, force: bool) -> Result<pb::Volume, Status> {
+        let request = pb::RollbackRequest { name: name.into(), force };
+        self.snapshots().rollback(request).await.map(Response::into_inner)
     }
 
     async fn clone_of(&self, source: &str, name: &str, size_bytes: u64) -> Result<bool, Status> {
@@ -247,19 +196,8 @@ async fn until(holds: impl AsyncFn() -> bool) {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &str) -> Status {
-    let status = result.unwrap_err();
-    assert!(status.code() == code && status.message().contains(words), "{status}");
-    status
-}
-
-#[track_caller]
-fn in_use<T: std::fmt::Debug>(result: Result<T, Status>, words: &str) {
-    assert!(
-        refused(result, Code::FailedPrecondition, words)
-            .metadata()
-            .contains_key(spline_rpc::fault::IN_USE)
-    );
+fn in_use<T: Debug>(result: Result<T, Status>, words: &str) {
+    assert!(unmet(result, words).metadata().contains_key(spline_rpc::fault::IN_USE));
 }
 
 #[tokio::test]
@@ -299,7 +237,6 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
         [lab.list("", false).await, lab.list("", true).await],
         ["b@t:1", "a@s:1 b@t:1 b@:2"]
     );
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -339,27 +276,25 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
     lab.remove("d", "").await.unwrap();
     until(async || lab.report(Vec::new(), false).await.reclaims.len() == 3).await;
     assert_eq!(lab.list("", true).await, "");
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_rollback_goes_on_after_a_restart_and_nobody_resumes_across_it() {
     let lab = Lab::new(LONG).await;
-    let request = || pb::RollbackRequest { name: "a@s".into(), force: true };
     lab.cut("a@s").await.unwrap();
 
     let session = lab.write("a").await;
-    in_use(lab.snapshots().rollback(request()).await, "gateway=g");
+    in_use(lab.roll_back("a@s", true).await, "gateway=g");
     lab.close(session).await;
 
-    let running = lab.snapshots().rollback(request()).await.unwrap().into_inner();
+    let running = lab.roll_back("a@s", true).await.unwrap();
     assert_eq!(
         running.rollback,
         Some(pb::Rollback { snapshot: "a@s".into(), copysets: 1, copysets_left: 1 })
     );
 
     let lab = lab.restart(LONG).await;
-    assert_eq!(lab.snapshots().rollback(request()).await.unwrap().into_inner(), running);
+    assert_eq!(lab.roll_back("a@s", true).await.unwrap(), running);
     refused(lab.open("a", None).await, Code::Unavailable, "rolled back");
 
     let orders = lab.report(Vec::new(), false).await.era_orders;
@@ -369,10 +304,9 @@ async fn a_rollback_goes_on_after_a_restart_and_nobody_resumes_across_it() {
     );
     assert_eq!(lab.report(orders, false).await.era_orders, []);
     for _ in 0..2 {
-        refused(lab.open("a", Some(session.epoch)).await, Code::FailedPrecondition, "rolled back");
+        unmet(lab.open("a", Some(session.epoch)).await, "rolled back");
         assert_eq!(lab.write("a").await.era, 3);
     }
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -394,7 +328,6 @@ async fn a_new_leader_waits_a_lease_for_the_readers_of_a_deleted_snapshot() {
     lab.until_listed(2, &[]).await;
     let keep = pb::KeepSnapshotRequest { snapshot: known, reader: 7, done: false };
     assert!(lab.eras().keep_snapshot(keep).await.unwrap().into_inner().gone);
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -420,7 +353,6 @@ async fn a_provisional_volume_goes_unless_it_is_held_or_renamed() {
     lab.close(session).await;
     until(async || lab.get("held").await.is_err()).await;
     lab.get("c").await.unwrap();
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -446,7 +378,6 @@ async fn pages_have_each_snapshot_once() {
     let all = [first.snapshots, last.snapshots].concat();
     assert_eq!((all.len(), last.next), (64 * 32, None));
     assert!(all.is_sorted_by(|a, b| (a.volume_id, a.era) < (b.volume_id, b.era)));
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -460,9 +391,7 @@ async fn a_build_without_keys_opens_no_encrypted_volume_or_snapshot() {
     lab.create("e", false).await.unwrap();
     lab.cut("e@s").await.unwrap();
 
-    let open =
-        pb::OpenSessionRequest { gateway: "g".into(), volume: "e".into(), ..Default::default() };
-    refused(lab.sessions().open(open).await, Code::InvalidArgument, "too old");
+    refused(lab.sessions().open(opening("e", "g")).await, Code::InvalidArgument, "too old");
     let open = pb::OpenSnapshotRequest { name: "e@s".into(), reader: 7, ..Default::default() };
     refused(lab.eras().open_snapshot(open).await, Code::InvalidArgument, "too old");
 }

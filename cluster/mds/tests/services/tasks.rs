@@ -1,21 +1,14 @@
 //! Tasks, backups and restores. The tests play the workers, and with them the store.
 
-use super::{GIB, LIMIT, config, leads};
+use super::*;
 use pb::backups_client::BackupsClient;
 use pb::store_question::Question;
 use pb::tasks_client::TasksClient;
 use pb::workers_client::WorkersClient;
-use spline_mds::Config;
-use spline_rpc::mds as pb;
-use spline_types::{CopysetId, Level};
-use std::path::Path;
-use std::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use spline_types::CopysetId;
 
 struct Lab {
     base: super::Lab,
-    channel: Channel,
 }
 
 fn store(name: &str, url: &str) -> pb::BackupStore {
@@ -41,6 +34,10 @@ fn backup(era: u64) -> pb::VolumeBackup {
     }
 }
 
+fn backup_named(name: &str) -> pb::CreateBackupRequest {
+    pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() }
+}
+
 fn listing(backups: &[pb::VolumeBackup]) -> pb::StoreAnswer {
     pb::StoreAnswer { backups: backups.to_vec(), segments: vec![1], ..Default::default() }
 }
@@ -54,58 +51,48 @@ fn failure() -> pb::StoreAnswer {
     pb::StoreAnswer { failure: Some(failure), ..Default::default() }
 }
 
-#[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &str) {
-    let status = result.unwrap_err();
-    assert!(status.code() == code && status.message().contains(words), "{status}");
-}
-
 impl Lab {
-    async fn start(dir: &Path) -> Self {
-        let mut base = super::Lab::start(Config { replicas: 1, copysets: 1, ..config(dir) }).await;
-        let channel =
-            Channel::from_shared(format!("http://{}", base.mds.address())).unwrap().connect_lazy();
+    async fn start(dir: TempDir) -> Self {
+        let mut base =
+            super::Lab::start(dir, Config { replicas: 1, copysets: 1, ..config() }).await;
         let heartbeat = pb::HeartbeatRequest {
-            chunkserver_id: 1,
-            address: "127.0.0.1:7001".into(),
             newest_level: Level::newest().get(),
             capacity_bytes: 100 * GIB,
             copysets: vec![leads(1, 1, &[1])],
-            ..Default::default()
+            ..heartbeat_of(1, 7001)
         };
         if base.get("a").await.is_err() {
             base.register("disk", 7001, "z").await;
         }
         base.cluster.heartbeat(heartbeat).await.unwrap();
-        Self { base, channel }
+        Self { base }
     }
 
     /// A cluster at the newest level, with volume `a` and store `s`.
-    async fn new(dir: &Path) -> Self {
-        let mut lab = Self::start(dir).await;
+    async fn new() -> Self {
+        let mut lab = Self::start(tempfile::tempdir().unwrap()).await;
         lab.base.create("a", GIB).await.unwrap();
         let mut backups = lab.backups();
-        refused(
-            backups.add_store(store("s", "/s")).await,
-            Code::FailedPrecondition,
-            "spline cluster upgrade",
-        );
+        unmet(backups.add_store(store("s", "/s")).await, "spline cluster upgrade");
         lab.base.cluster.upgrade(pb::UpgradeClusterRequest::default()).await.unwrap();
         lab.answering(backups.add_store(store("s", "/s")), [listing(&[])]).await.unwrap();
         lab
     }
 
-    async fn restart(self, dir: &Path) -> Self {
-        self.base.mds.shutdown().await;
-        Self::start(dir).await
+    async fn restart(self) -> Self {
+        Self::start(self.base.stop().await).await
     }
 
     fn backups(&self) -> BackupsClient {
-        BackupsClient::new(self.channel.clone())
+        BackupsClient::new(self.base.channel.clone())
+    }
+
+    fn tasks(&self) -> TasksClient {
+        TasksClient::new(self.base.channel.clone())
     }
 
     fn workers(&self) -> WorkersClient {
-        WorkersClient::new(self.channel.clone())
+        WorkersClient::new(self.base.channel.clone())
     }
 
     async fn poll_until<T>(
@@ -133,11 +120,7 @@ impl Lab {
     }
 
     async fn task(&self, id: u64) -> pb::Task {
-        TasksClient::new(self.channel.clone())
-            .get(pb::TaskRequest { id })
-            .await
-            .unwrap()
-            .into_inner()
+        self.tasks().get(pb::TaskRequest { id }).await.unwrap().into_inner()
     }
 
     /// Reports success, and returns the task's state.
@@ -171,11 +154,7 @@ impl Lab {
 
     /// A backup of volume `a` of this cluster.
     async fn own_backup(&self, era: u64) -> pb::VolumeBackup {
-        let request = pb::CreateBackupRequest {
-            source: "a".into(),
-            name: "any".into(),
-            ..Default::default()
-        };
+        let request = backup_named("any");
         let mut backups = self.backups();
         let (_, asked) = tokio::join!(backups.create(request), self.answer(failure()));
         let Question::List(pb::BackupAddress { cluster, volume_id, .. }) = asked else {
@@ -186,30 +165,24 @@ impl Lab {
 
     /// The kinds of the open tasks.
     async fn open_tasks(&self) -> Vec<String> {
-        let listed =
-            TasksClient::new(self.channel.clone()).list(pb::ListTasksRequest::default()).await;
+        let listed = self.tasks().list(pb::ListTasksRequest::default()).await;
         listed.unwrap().into_inner().tasks.into_iter().map(|task| task.kind).collect()
     }
 
     async fn await_warning(&mut self, words: &str) {
         let end = Instant::now() + LIMIT;
         loop {
-            let status = format!(
-                "{:?}",
-                self.base.cluster.status(pb::StatusRequest::default()).await.unwrap()
-            );
+            let status = format!("{:?}", self.base.status().await);
             if status.contains(words) {
                 return;
             }
             assert!(Instant::now() < end, "{status}");
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     async fn back_up(&self, name: &str) -> pb::CreateBackupReply {
-        let request =
-            pb::CreateBackupRequest { source: "a".into(), name: name.into(), ..Default::default() };
-        self.backups().create(request).await.unwrap().into_inner()
+        self.backups().create(backup_named(name)).await.unwrap().into_inner()
     }
 
     async fn restore(&self, volume: &str, lazy: bool) -> Result<pb::RestoreBackupReply, Status> {
@@ -225,8 +198,7 @@ impl Lab {
 
 #[tokio::test]
 async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     lab.back_up("").await;
     let ((silent, work), (next, same)) = (lab.take(1).await, lab.take(2).await);
     assert_eq!((next.task, next.attempt, same), (silent.task, 2, work));
@@ -243,14 +215,13 @@ async fn of_two_workers_on_one_task_only_the_later_can_end_it() {
     assert_eq!(overtaken.get_ref().orders, [], "a worker that has left takes no task");
     assert_eq!(lab.finish(next).await, "waiting");
     let (last, _) = lab.take(1).await;
-    let lab = lab.restart(dir.path()).await;
+    let lab = lab.restart().await;
     assert_eq!([lab.finish(last).await, lab.finish(last).await], ["done", "done"]);
 }
 
 #[tokio::test]
 async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_next_leader() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let stored = [listing(&[pb::VolumeBackup { name: "old".into(), ..lab.own_backup(1).await }])];
     let old = lab.answering(lab.back_up("old"), stored.clone()).await;
     assert_eq!((old.id, old.existed, old.task), (backup(1).id, true, None));
@@ -258,25 +229,21 @@ async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_
     assert!(!new.existed && again.existed && new.id == again.id);
     let (attempt, _) = lab.take(1).await;
     let delete = pb::DeleteBackupRequest { id: new.id.clone(), ..Default::default() };
-    refused(lab.backups().delete(delete).await, Code::FailedPrecondition, "still being made");
+    unmet(lab.backups().delete(delete).await, "still being made");
     let written = [listing(&[pb::VolumeBackup { id: new.id.clone(), ..backup(2) }])];
     let listed =
         lab.answering(lab.backups().list(pb::ListBackupsRequest::default()), written).await;
     assert_eq!(listed.unwrap().into_inner().backups, [], "it may still be cancelled");
-    TasksClient::new(lab.channel.clone())
-        .cancel(pb::TaskRequest { id: attempt.task })
-        .await
-        .unwrap();
+    lab.tasks().cancel(pb::TaskRequest { id: attempt.task }).await.unwrap();
     assert_eq!(lab.finish(attempt).await, "cancelled");
     let asked = lab.answer(failure()).await;
     assert!(matches!(&asked, Question::Delete(backup) if backup.id == new.id));
-    assert_eq!(lab.restart(dir.path()).await.answer(listing(&[])).await, asked);
+    assert_eq!(lab.restart().await.answer(listing(&[])).await, asked);
 }
 
 #[tokio::test]
 async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut lab = Lab::new(dir.path()).await;
+    let mut lab = Lab::new().await;
     let found = || listing(&[backup(1)]);
     refused(lab.restore("a", true).await, Code::AlreadyExists, "another name");
     refused(
@@ -284,30 +251,20 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
         Code::NotFound,
         "no such backup",
     );
-    refused(
-        lab.answering(lab.restore("r", true), [found(), failure()]).await,
-        Code::FailedPrecondition,
-        "away",
-    );
+    unmet(lab.answering(lab.restore("r", true), [found(), failure()]).await, "away");
     let Question::Unpin(failed) = lab.answer(found()).await else {
         panic!("the pin may have been written")
     };
     let lazy = lab.answering(lab.restore("r", true), [found(), found()]).await.unwrap();
     assert_eq!((lazy.existed, lazy.task, lazy.volume.unwrap().block_size), (false, None, 4096));
-    let open = pb::OpenSessionRequest {
-        volume: "r".into(),
-        gateway: "g".into(),
-        newest_level: Level::newest().get(),
-        ..Default::default()
-    };
+    let open = newest_opening("r", "g");
     let layer = lab.base.sessions.open(open).await.unwrap().into_inner().layers.remove(0);
     let copysets = vec![CopysetId::WORKERS.get()];
     assert_eq!(
         layer.segments,
         [pb::Segment { index: 1, copysets: copysets.clone(), banned: Vec::new() }]
     );
-    let routes =
-        lab.base.cluster.routes(pb::RoutesRequest { copysets }).await.unwrap().into_inner();
+    let routes = lab.base.routes(&copysets).await;
     assert!(
         routes
             .chunkservers
@@ -320,11 +277,7 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
         "other"
     );
     let remove = pb::RemoveStoreRequest { name: "s".into() };
-    refused(
-        lab.backups().remove_store(remove).await,
-        Code::FailedPrecondition,
-        "restored volume r",
-    );
+    unmet(lab.backups().remove_store(remove).await, "restored volume r");
 
     let again = pb::RestoreBackupRequest {
         id: backup(1).id,
@@ -342,8 +295,7 @@ async fn a_backup_is_pinned_and_routed_while_it_is_a_layer() {
 
 #[tokio::test]
 async fn a_store_is_added_after_its_test_and_under_one_name() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let add = async |name, url| {
         lab.backups().add_store(store(name, url)).await.map(|reply| reply.get_ref().existed)
     };
@@ -355,7 +307,7 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
     refused(add("s", "/t").await, Code::AlreadyExists, "url=/s");
     refused(add("t", "/s").await, Code::AlreadyExists, "name=s");
     refused(add("t t", "/t").await, Code::InvalidArgument, "letters");
-    refused(lab.answering(add("t", "/t"), [failure()]).await, Code::FailedPrecondition, "away");
+    unmet(lab.answering(add("t", "/t"), [failure()]).await, "away");
 
     assert!(!lab.answering(add("t", "/t"), [listing(&[])]).await.unwrap());
     refused(
@@ -369,15 +321,14 @@ async fn a_store_is_added_after_its_test_and_under_one_name() {
     }
 
     lab.workers().poll(pb::PollWorkRequest { leaving: true, ..report(1, &[], 0) }).await.unwrap();
-    refused(add("t", "/t").await, Code::FailedPrecondition, "start spline-worker");
+    unmet(add("t", "/t").await, "start spline-worker");
     assert!(lab.back_up("").await.task.unwrap().error.contains("start spline-worker"));
 }
 
 #[tokio::test]
 async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
-    let mut schedules = pb::schedules_client::SchedulesClient::new(lab.channel.clone());
+    let lab = Lab::new().await;
+    let mut schedules = pb::schedules_client::SchedulesClient::new(lab.base.channel.clone());
     let rule = |rule: &str| pb::SetScheduleRequest {
         volume: "a".into(),
         backups: true,
@@ -413,26 +364,22 @@ async fn a_damaged_backup_takes_the_place_of_no_sound_one() {
 
 #[tokio::test]
 async fn a_listing_with_other_backups_than_were_asked_for_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let own = pb::VolumeBackup { name: "n".into(), ..lab.own_backup(1).await };
-    let request =
-        pb::CreateBackupRequest { source: "a".into(), name: "n".into(), ..Default::default() };
     for lie in [
         vec![pb::VolumeBackup { cluster: "other".into(), ..own.clone() }],
         vec![pb::VolumeBackup { volume_id: own.volume_id + 1, ..own.clone() }],
         vec![pb::VolumeBackup { id: "../x".into(), ..own.clone() }],
         vec![own.clone(), own.clone()],
     ] {
-        let told = lab.answering(lab.backups().create(request.clone()), [listing(&lie)]).await;
-        refused(told, Code::FailedPrecondition, "not asked for");
+        let told = lab.answering(lab.backups().create(backup_named("n")), [listing(&lie)]).await;
+        unmet(told, "not asked for");
     }
 }
 
 #[tokio::test]
 async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut lab = Lab::new(dir.path()).await;
+    let mut lab = Lab::new().await;
     lab.back_up("").await;
     let (stalled, _) = lab.take(1).await;
     let verify =
@@ -455,11 +402,7 @@ async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
 
     let all = |partial| pb::ListBackupsRequest { partial, ..Default::default() };
     let answers = || [listing(&[backup(1)]), failure()];
-    refused(
-        lab.answering(lab.backups().list(all(false)), answers()).await,
-        Code::FailedPrecondition,
-        "away",
-    );
+    unmet(lab.answering(lab.backups().list(all(false)), answers()).await, "away");
     let listed =
         lab.answering(lab.backups().list(all(true)), answers()).await.unwrap().into_inner();
     assert_eq!((listed.backups.len(), listed.failures.len()), (1, 1));
@@ -467,8 +410,7 @@ async fn a_store_that_stalls_is_named_and_gets_not_the_last_place() {
 
 #[tokio::test]
 async fn a_sweep_follows_a_deletion_in_a_full_store_and_a_failed_backup() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let delete = pb::DeleteBackupRequest { id: backup(1).id, ..Default::default() };
     for (full, tasks) in [(false, 0), (true, 1)] {
         let answers = [listing(&[backup(1)]), pb::StoreAnswer { full, ..Default::default() }];
@@ -486,8 +428,7 @@ async fn a_sweep_follows_a_deletion_in_a_full_store_and_a_failed_backup() {
 
 #[tokio::test]
 async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_is_deleted() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let found = || listing(&[backup(1)]);
     let unwritable = || pb::StoreAnswer { unwritable: "no rights".into(), ..found() };
     let added = lab
@@ -498,19 +439,14 @@ async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_i
     assert!(added.read_only && added.warnings[0].contains("no rights"), "{added:?}");
     assert!(lab.answering(lab.restore("r", true), [found(), unwritable()]).await.unwrap().unpinned);
 
-    let create = pb::CreateBackupRequest { source: "a".into(), ..Default::default() };
-    refused(lab.backups().create(create).await, Code::FailedPrecondition, "read-only");
+    unmet(lab.backups().create(backup_named("")).await, "read-only");
     let delete = pb::DeleteBackupRequest { id: backup(1).id, ..Default::default() };
-    refused(
-        lab.answering(lab.backups().delete(delete.clone()), [found()]).await,
-        Code::FailedPrecondition,
-        "read-only",
-    );
+    unmet(lab.answering(lab.backups().delete(delete.clone()), [found()]).await, "read-only");
 
     lab.answering(lab.backups().add_store(store("s", "/s")), [listing(&[])]).await.unwrap();
     let without_pin =
         lab.answering(lab.backups().delete(delete.clone()), [found(), found(), failure()]).await;
-    refused(without_pin, Code::FailedPrecondition, "can not be pinned");
+    unmet(without_pin, "can not be pinned");
     let store = async {
         for _listing in 0..2 {
             lab.answer(found()).await;
@@ -524,8 +460,7 @@ async fn a_backup_that_was_restored_from_a_read_only_store_is_pinned_before_it_i
 
 #[tokio::test]
 async fn an_archived_backup_is_made_anew_and_restored_only_if_no_copy_is_sound() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let archived = pb::VolumeBackup { name: "n".into(), archived: true, ..lab.own_backup(1).await };
     let found = || listing(std::slice::from_ref(&archived));
     assert!(!lab.answering(lab.back_up("n"), [found()]).await.existed);
@@ -538,11 +473,10 @@ async fn an_archived_backup_is_made_anew_and_restored_only_if_no_copy_is_sound()
 
 #[tokio::test]
 async fn a_restore_has_the_kind_of_its_backup() {
-    let dir = tempfile::tempdir().unwrap();
-    let lab = Lab::new(dir.path()).await;
+    let lab = Lab::new().await;
     let found = |kind: &str| listing(&[pb::VolumeBackup { kind: kind.into(), ..backup(1) }]);
     let unknown = lab.answering(lab.restore("r", true), [found("tape")]).await;
-    refused(unknown, Code::FailedPrecondition, "restore another");
+    unmet(unknown, "restore another");
 
     let restored = lab.answering(lab.restore("r", true), ["filesystem"; 2].map(found)).await;
     let volume = restored.unwrap().volume.unwrap();

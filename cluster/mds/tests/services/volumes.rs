@@ -4,8 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn volumes_are_created_grown_renamed_and_deleted() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
 
     let created = lab.create("a", GIB).await.expect("created");
     assert_eq!((created.id, created.block_size, created.on_unavailable.as_str()), (1, 512, "wait"));
@@ -21,33 +20,14 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
         lab.volumes.resize(resize(2 * GIB)).await.expect("grown").into_inner().size_bytes,
         2 * GIB
     );
-    let shrink = lab.volumes.resize(resize(GIB)).await.expect_err("refused");
-    assert_eq!(shrink.code(), Code::FailedPrecondition);
-    assert!(shrink.message().contains("can not shrink"), "{}", shrink.message());
+    unmet(lab.volumes.resize(resize(GIB)).await, "can not shrink");
 
-    let rename =
-        |to: &str| pb::RenameVolumeRequest { name: "a".into(), new_name: to.into(), force: false };
-    assert_eq!(
-        lab.volumes.rename(rename("b")).await.expect_err("refused").code(),
-        Code::AlreadyExists
-    );
-    let refused = lab.volumes.rename(rename("file:c")).await.expect_err("a local file");
-    assert!(
-        refused.code() == Code::InvalidArgument && refused.message().contains("choose another"),
-        "{refused}"
-    );
-    lab.volumes.rename(rename("c")).await.expect("renamed");
+    assert_eq!(lab.rename("a", "b", false).await.expect_err("refused").code(), Code::AlreadyExists);
+    refused(lab.rename("a", "file:c", false).await, Code::InvalidArgument, "choose another");
+    lab.rename("a", "c", false).await.expect("renamed");
     assert_eq!(lab.get("a").await, Err(Code::NotFound));
 
-    lab.volumes
-        .delete(pb::DeleteVolumeRequest {
-            name: "b".into(),
-            force: false,
-            snapshots: String::new(),
-            ..Default::default()
-        })
-        .await
-        .expect("deleted");
+    lab.delete("b", false).await.expect("deleted");
     let listed = lab
         .volumes
         .list(pb::ListVolumesRequest::default())
@@ -68,8 +48,7 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
         assert_eq!((listed.as_str(), page.next.as_deref()), (names, next));
     }
 
-    let mut text = String::new();
-    encode(&mut text, &lab.registry).expect("encodes");
+    let text = metrics(&lab.registry);
     assert!(
         text.contains(r#"spline_mds_requests_total{method="volumes.create",code="ok"} 3"#),
         "{text}"
@@ -78,53 +57,29 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
         text.contains(r#"spline_mds_commands_total{command="rename_volume",outcome="exists"} 1"#),
         "{text}"
     );
-    lab.mds.shutdown().await;
 }
 
 /// The gateway keeps serving a guest, but can not reach the metadata server.
 #[tokio::test]
 async fn a_volume_whose_gateway_is_silent_is_deleted_and_renamed_by_force_only() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab =
-        Lab::start(Config { lease: Duration::from_millis(100), ..config(dir.path()) }).await;
+    let mut lab = Lab::with(Config { lease: Duration::from_millis(100), ..config() }).await;
     lab.create("a", GIB).await.expect("created");
     lab.open("a", "g1", false).await.expect("opened");
 
-    let start = Instant::now();
-    while lab.get("a").await.expect("there").session.expect("open").lease_left_ms > 0 {
-        assert!(start.elapsed() < LIMIT, "the lease does not run out");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    lab.until_lease_ends("a").await;
+
+    // A guest may write.
+    for result in [lab.rename("a", "b", false).await, lab.delete("a", false).await] {
+        unmet(result, "use --force if that host is gone for good: name=a gateway=g1");
     }
 
-    let rename = |force| pb::RenameVolumeRequest { name: "a".into(), new_name: "b".into(), force };
-    let delete = |name: &str, force| pb::DeleteVolumeRequest {
-        name: name.into(),
-        force,
-        snapshots: String::new(),
-        ..Default::default()
-    };
-    for refused in [
-        lab.volumes.rename(rename(false)).await.expect_err("a guest may write"),
-        lab.volumes.delete(delete("a", false)).await.expect_err("a guest may write"),
-    ] {
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert!(
-            refused
-                .message()
-                .contains("use --force if that host is gone for good: name=a gateway=g1"),
-            "{refused}"
-        );
-    }
-
-    lab.volumes.rename(rename(true)).await.expect("the host is gone for good");
-    lab.volumes.delete(delete("b", true)).await.expect("the host is gone for good");
-    lab.mds.shutdown().await;
+    lab.rename("a", "b", true).await.expect("the host is gone for good");
+    lab.delete("b", true).await.expect("the host is gone for good");
 }
 
 #[tokio::test]
 async fn segments_are_allocated_once_and_their_space_comes_back() {
-    let dir = tempfile::tempdir().expect("directory");
-    let mut lab = Lab::start(config(dir.path())).await;
+    let mut lab = Lab::new().await;
     let volume = lab.create("a", 2 * GIB).await.expect("created").id;
     let epoch = lab.open("a", "g1", false).await.expect("opened").epoch;
 
@@ -140,22 +95,12 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
     assert_eq!(reopened.segments, [pb::Segment { index: 0, copysets, banned: Vec::new() }]);
     assert_eq!(lab.allocate(volume, epoch, 1).await, Err(Code::FailedPrecondition), "an old epoch");
 
-    let close = pb::CloseSessionRequest { volume_id: volume, epoch: reopened.epoch };
-    lab.sessions.close(close).await.expect("closed");
-    lab.volumes
-        .delete(pb::DeleteVolumeRequest {
-            name: "a".into(),
-            force: false,
-            snapshots: String::new(),
-            ..Default::default()
-        })
-        .await
-        .expect("deleted");
+    lab.close(volume, reopened.epoch).await;
+    lab.delete("a", false).await.expect("deleted");
     for (id, port) in [(1, 7001), (2, 7002), (3, 7003)] {
         let reply = lab.heartbeat(id, port, Vec::new()).await;
         assert_eq!(reply.reclaims.len(), 1, "for the copyset of the segment that it leads");
-        let routes =
-            lab.cluster.routes(pb::RoutesRequest::default()).await.expect("routes").into_inner();
+        let routes = lab.routes(&[]).await;
         let done = routes.routes.iter().filter(|route| route.leader == id).map(|route| {
             let members: Vec<u64> = route.members.iter().copied().map(u64::from).collect();
             pb::CopysetReport {
@@ -166,5 +111,4 @@ async fn segments_are_allocated_once_and_their_space_comes_back() {
         let reply = lab.heartbeat(id, port, done.collect()).await;
         assert_eq!(reply.reclaims, []);
     }
-    lab.mds.shutdown().await;
 }

@@ -54,7 +54,6 @@ async fn a_session_that_begins_or_ends_makes_the_cut_begin_anew() {
     cut.await.unwrap().unwrap();
     assert_eq!(lab.list("", true).await, "a@s:3 b@s:3");
     lab.until_listed(4, &[3]).await;
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -69,7 +68,6 @@ async fn a_group_is_released_when_all_have_cut_and_ready_if_all_have_held() {
     let a = SessionEra { hold: Hold::Broken.into(), ..a };
     lab.serve(&[a, b], cut).await.unwrap().unwrap();
     assert_eq!(lab.list("", true).await, "a@s:2 b@s:2");
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -90,7 +88,6 @@ async fn a_gateway_with_all_sessions_of_a_group_gets_the_releases_with_the_order
     assert_eq!([&reply.orders, &reply.releases], [&with(Hold::Holding), &with(Hold::Released)]);
     lab.serve(&reply.releases, cut).await.unwrap().unwrap();
     assert_eq!(lab.list("", true).await, "a@s:1 b@s:1");
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -101,7 +98,6 @@ async fn cuts_of_one_volume_take_turns() {
     let cuts = lab.serve(&sessions, futures_util::future::try_join_all(cuts)).await.unwrap();
     assert!(cuts[0].existed != cuts[1].existed && cuts[0].snapshots == cuts[1].snapshots);
     assert_eq!((lab.get("a").await.unwrap().snapshots, lab.write("a").await.era), (3, 4));
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -115,7 +111,6 @@ async fn a_caller_that_goes_away_leaves_no_hold_and_no_snapshot() {
     lab.expect(b, 2, Hold::None).await;
     lab.until_listed(2, &[]).await;
     assert!(lab.get("b").await.unwrap().session.is_some());
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -134,7 +129,6 @@ async fn the_next_term_buries_a_cut_and_a_retry_cuts_anew() {
     );
     lab.serve(&[a], lab.cut("a@s")).await.unwrap();
     assert_eq!(lab.list("", true).await, "a@s:2");
-    lab.mds.shutdown().await;
 }
 
 #[tokio::test]
@@ -150,5 +144,4 @@ async fn only_force_takes_a_volume_and_only_from_a_silent_gateway() {
         assert_eq!(lab.get(name).await.unwrap().session.is_some(), is_open, "{name}");
     }
     assert!(!lab.open("b", None).await.unwrap().given_back, "the next gateway must fence");
-    lab.mds.shutdown().await;
 }

@@ -13,12 +13,7 @@ const FIRST: &str = "127.0.0.1:7101";
 const SECOND: &str = "127.0.0.1:7102";
 
 fn new_file_system(name: &str) -> pb::CreateVolumeRequest {
-    pb::CreateVolumeRequest {
-        name: name.into(),
-        size_bytes: GIB,
-        kind: "filesystem".into(),
-        ..Default::default()
-    }
+    pb::CreateVolumeRequest { kind: "filesystem".into(), ..creation(name, GIB) }
 }
 
 fn heartbeat(address: &str) -> pb::FileServerPollRequest {
@@ -145,13 +140,8 @@ impl Lab {
     }
 
     async fn open_assigned(&self, server: &str, assignment: u64) -> Result<u64, Status> {
-        let request = pb::OpenSessionRequest {
-            volume: "f".into(),
-            gateway: server.into(),
-            assignment: Some(assignment),
-            newest_level: Level::newest().get(),
-            ..Default::default()
-        };
+        let request =
+            pb::OpenSessionRequest { assignment: Some(assignment), ..newest_opening("f", server) };
         Ok(self.sessions().open(request).await?.into_inner().epoch)
     }
 
@@ -162,14 +152,11 @@ impl Lab {
     }
 
     async fn warns(&self, kind: &str, words: &str) -> bool {
-        let mut cluster = pb::cluster_client::ClusterClient::new(self.channel.clone());
-        let status = cluster.status(pb::StatusRequest {}).await.unwrap().into_inner();
+        let status = self.cluster().status(pb::StatusRequest {}).await.unwrap().into_inner();
         status.warnings.iter().any(|it| it.kind == kind && it.text.contains(words))
     }
 
     fn has_metric(&self, line: &str) -> bool {
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry).unwrap();
-        text.lines().any(|it| it == line)
+        metrics(&self.registry).lines().any(|it| it == line)
     }
 }

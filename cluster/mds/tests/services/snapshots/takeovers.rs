@@ -7,8 +7,7 @@ type Reply = Result<pb::OpenSessionReply, Status>;
 const WAITER: u64 = 7;
 
 fn by(gateway: &str, resumed_epoch: Option<u64>) -> pb::OpenSessionRequest {
-    let (volume, gateway, newest_level) = ("a".into(), gateway.into(), Level::newest().get());
-    pb::OpenSessionRequest { volume, gateway, newest_level, resumed_epoch, ..Default::default() }
+    pb::OpenSessionRequest { resumed_epoch, ..newest_opening("a", gateway) }
 }
 
 impl Lab {
@@ -55,9 +54,9 @@ async fn a_takeover_outlasts_restarts_and_shuts_all_others_out() {
     assert_eq!((repeated.run_since, repeated.given_back), (taken.epoch, false));
 
     lab.close(pb::SessionEra { epoch: repeated.epoch, ..source }).await;
-    refused(lab.open("a", Some(resumed)).await, Code::FailedPrecondition, "last_gateway=h");
-    refused(lab.wait("late", Some(resumed)).await, Code::FailedPrecondition, "third gateway");
-    refused(lab.take("late", resumed).await, Code::FailedPrecondition, "third gateway");
+    unmet(lab.open("a", Some(resumed)).await, "last_gateway=h");
+    unmet(lab.wait("late", Some(resumed)).await, "third gateway");
+    unmet(lab.take("late", resumed).await, "third gateway");
     lab.remove("a", "").await.unwrap();
 }
 
@@ -68,9 +67,6 @@ async fn a_waiter_keeps_all_but_the_source_away() {
     let source = lab.write("a").await;
     lab.wait("h", None).await.unwrap();
     lab.close(source).await;
-    let roll_back = async || {
-        lab.snapshots().rollback(pb::RollbackRequest { name: "a@s".into(), force: true }).await
-    };
     let stop = async |waiter| {
         lab.sessions()
             .stop_waiting(pb::StopWaitingRequest { volume_id: source.volume_id, waiter })
@@ -79,15 +75,15 @@ async fn a_waiter_keeps_all_but_the_source_away() {
     };
     stop(WAITER + 1).await;
     in_use(lab.remove("a", "delete").await, "gateway=h");
-    in_use(roll_back().await, "gateway=h");
-    refused(lab.sessions().open(by("third", None)).await, Code::FailedPrecondition, "gateway=h");
-    refused(lab.wait("third", None).await, Code::FailedPrecondition, "spline export take-over a");
+    in_use(lab.roll_back("a@s", true).await, "gateway=h");
+    unmet(lab.sessions().open(by("third", None)).await, "gateway=h");
+    unmet(lab.wait("third", None).await, "spline export take-over a");
     lab.close(lab.write("a").await).await;
 
     stop(WAITER).await;
-    roll_back().await.unwrap();
+    lab.roll_back("a@s", true).await.unwrap();
     refused(lab.wait("h", None).await, Code::Unavailable, "rolled back");
-    refused(lab.take("h", source.epoch).await, Code::FailedPrecondition, "rolled back");
+    unmet(lab.take("h", source.epoch).await, "rolled back");
 }
 
 #[tokio::test]
@@ -100,7 +96,7 @@ async fn waiters_are_limited_and_force_beats_them() {
     refused(lab.wait("h16", None).await, Code::Unavailable, "limit=16");
     lab.sessions().open(pb::OpenSessionRequest { force: true, ..by("third", None) }).await.unwrap();
     assert_eq!(lab.fate(source.volume_id, source.epoch).await, (true, false));
-    refused(lab.take("h0", source.epoch).await, Code::FailedPrecondition, "last_gateway=third");
+    unmet(lab.take("h0", source.epoch).await, "last_gateway=third");
 }
 
 #[tokio::test]

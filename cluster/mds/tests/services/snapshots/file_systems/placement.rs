@@ -22,11 +22,7 @@ async fn the_least_loaded_server_gets_a_file_system_until_it_closes_it() {
     // The report of the old assignment is still repeated.
     assert_eq!(lab.locate("f").await.unwrap(), FIRST);
     assert_ne!(first.order().await.assignment, open.assignment);
-    refused(
-        lab.open_assigned(FIRST, open.assignment).await,
-        Code::FailedPrecondition,
-        "not assigned",
-    );
+    unmet(lab.open_assigned(FIRST, open.assignment).await, "not assigned");
 }
 
 #[tokio::test]
@@ -45,11 +41,7 @@ async fn a_silent_or_leaving_server_is_deposed_and_a_restarted_one_is_not() {
     let first = Server::spawn(&lab, FIRST, vec![old.clone()]);
     assert_eq!(first.orders().await, []);
     for assignment in [old.assignment, new.assignment] {
-        refused(
-            lab.open_assigned(FIRST, assignment).await,
-            Code::FailedPrecondition,
-            "not assigned",
-        );
+        unmet(lab.open_assigned(FIRST, assignment).await, "not assigned");
     }
 
     second.leave().await;
@@ -117,11 +109,7 @@ async fn the_status_shows_mounts_that_wait_or_are_silent() {
         ..Default::default()
     };
     until(async || {
-        refused(
-            lab.file_systems().locate(request.clone()).await,
-            Code::FailedPrecondition,
-            "no file server",
-        );
+        unmet(lab.file_systems().locate(request.clone()).await, "no file server");
         lab.warns("mounts_waiting", "h:/mnt").await
             && lab.has_metric(r#"spline_mds_mounts{state="waiting"} 1"#)
     })
@@ -154,7 +142,8 @@ async fn restored_metadata_learns_of_a_newer_file_system_from_its_server() {
     let Lab { mds, dir, .. } = Lab::with_file_system().await;
     mds.shutdown().await;
     let source = spline_mds::Source::Path(dir.path());
-    spline_mds::restore_with_key(source, None, &config(dir.path())).await.unwrap();
+    let config = Config { data_dir: dir.path().into(), ..config() };
+    spline_mds::restore_with_key(source, None, &config).await.unwrap();
     let lab = Lab::start(dir, SHORT).await;
 
     let open = pb::FileSystemReport { volume_id: 9, assignment: 5, epoch: 8, ..Default::default() };

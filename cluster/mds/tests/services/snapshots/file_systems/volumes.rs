@@ -5,15 +5,11 @@ use super::*;
 #[tokio::test]
 async fn an_older_level_has_no_file_systems() {
     let lab = Lab::start(tempfile::tempdir().unwrap(), LONG).await;
-    refused(
-        lab.volumes().create(new_file_system("f")).await,
-        Code::FailedPrecondition,
-        "cluster upgrade",
-    );
+    unmet(lab.volumes().create(new_file_system("f")).await, "cluster upgrade");
 
     lab.create("a", false).await.unwrap();
     let adopt = pb::AdoptFileSystemRequest { name: "a".into() };
-    refused(lab.file_systems().adopt(adopt).await, Code::FailedPrecondition, "cluster upgrade");
+    unmet(lab.file_systems().adopt(adopt).await, "cluster upgrade");
 }
 
 #[tokio::test]
@@ -35,12 +31,7 @@ async fn what_only_block_volumes_can_do_is_refused() {
     refused(lab.volumes().set_limits(limits).await, Code::InvalidArgument, "limits");
 
     let (_server, served) = lab.mount().await;
-    let open = || pb::OpenSessionRequest {
-        volume: "f".into(),
-        gateway: FIRST.into(),
-        newest_level: Level::newest().get(),
-        ..Default::default()
-    };
+    let open = || newest_opening("f", FIRST);
     let export = pb::ExportNvmeRequest {
         volume: "f".into(),
         portals: vec![SECOND.into()],
@@ -71,12 +62,8 @@ async fn clones_the_trash_and_adoption_give_file_systems_that_are_never_formatte
     let new = lab.get("f").await.unwrap();
     assert!(new.may_format);
     let no_session = pb::SessionRef { volume_id: new.id, epoch: 0 };
-    refused(
-        lab.file_systems().mark_formatted(no_session).await,
-        Code::FailedPrecondition,
-        "session",
-    );
-    refused(lab.cut("f@s").await, Code::FailedPrecondition, "never been opened");
+    unmet(lab.file_systems().mark_formatted(no_session).await, "session");
+    unmet(lab.cut("f@s").await, "never been opened");
 
     let (server, open) = lab.mount().await;
     server.close(&lab, &open).await;
@@ -110,9 +97,7 @@ async fn a_rollback_waits_for_the_close_and_raises_the_generation() {
     let lab = Lab::with_file_system().await;
     let (server, open) = lab.mount().await;
     lab.serve(&[session_of(&open)], lab.cut("f@s")).await.unwrap();
-    let roll_back = async || {
-        lab.snapshots().rollback(pb::RollbackRequest { name: "f@s".into(), force: false }).await
-    };
+    let roll_back = || lab.roll_back("f@s", false);
 
     let (rolled_back, removed) = tokio::join!(roll_back(), lab.remove("f", "delete"));
     in_use(rolled_back, "spline fs evict f");
@@ -125,7 +110,7 @@ async fn a_rollback_waits_for_the_close_and_raises_the_generation() {
         tokio::time::sleep(SHORT).await;
         server.close(&lab, &open).await;
     });
-    assert_eq!(rolled_back.unwrap().into_inner().generation, open.epoch + 1);
+    assert_eq!(rolled_back.unwrap().generation, open.epoch + 1);
 }
 
 #[tokio::test]
@@ -134,16 +119,14 @@ async fn force_overrides_a_lease_only_while_the_file_system_can_not_be_served() 
     let (first, open) = lab.mount().await;
     let second = Server::start(&lab, SECOND).await;
     lab.serve(&[session_of(&open)], lab.cut("f@s")).await.unwrap();
-    let roll_back = async |force| {
-        lab.snapshots().rollback(pb::RollbackRequest { name: "f@s".into(), force }).await
-    };
+    let roll_back = |force| lab.roll_back("f@s", force);
     in_use(roll_back(true).await, "umount");
 
     let failed = pb::FileSystemReport { obstacle: "no quorum".into(), ..in_state(&open, Closed) };
     first.report(failed).await;
     let open = second.open(&lab, pb::FileSystemState::Opening).await;
     in_use(roll_back(false).await, "no quorum); repair that, or use --force");
-    assert_eq!(roll_back(true).await.unwrap().into_inner().generation, open.epoch + 1);
+    assert_eq!(roll_back(true).await.unwrap().generation, open.epoch + 1);
 }
 
 #[tokio::test]
