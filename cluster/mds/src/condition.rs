@@ -85,3 +85,13 @@ impl Condition {
         self.warn(Writes::GoOn, Kind::Metadata, text);
     }
 }
+
+/// `a, b and 3 more`, so that a message fits on a screen.
+pub(crate) fn named(all: &[impl ToString]) -> String {
+    const NAMED_MAX: usize = 8;
+    let some = all.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    match all.len().saturating_sub(NAMED_MAX) {
+        0 => some,
+        more => format!("{some} and {more} more"),
+    }
+}

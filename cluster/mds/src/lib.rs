@@ -17,6 +17,8 @@ mod activity;
 mod clock;
 mod condition;
 mod config;
+#[cfg(test)]
+mod fixtures;
 mod grpc_status;
 mod metrics;
 mod node;
@@ -234,12 +236,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_group_that_stops_ends_the_server_and_its_next_start() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let config = || Config {
-            data_dir: dir.path().to_path_buf(),
-            listen: ([127, 0, 0, 1], 0).into(),
-            admin_socket: "".into(),
-            ..Config::default()
-        };
+        let config = || fixtures::config_in(dir.path());
         let mds = Mds::start_without_services(config()).await.expect("starts");
         assert!(tokio::time::timeout(2 * TICK, mds.failed()).await.is_err(), "all is well");
         // A newer version may have written this to the log. It can not be applied, so the group

@@ -40,18 +40,20 @@ mod workers;
 
 use crate::grpc_status::status_of;
 use crate::node::members::Members;
-use crate::ops::hosts::Hosts;
+use crate::ops::address_book::PeerAddress;
+use crate::ops::hosts::{Hosts, MemberGroup};
 use crate::ops::leadership::{Leadership, Leaderships};
+use routes::Routes;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_rpc::cluster_id::{ClusterId, Refused};
 use spline_rpc::guard::Guard;
 use spline_rpc::required_roles::RIGHTS;
 use spline_rpc::router::Router;
-use spline_rpc::{metadata_leader, server, token};
+use spline_rpc::{mds as pb, metadata_leader, server, token};
 use spline_trust::RateLimit;
-use spline_types::VolumeName;
 use spline_types::lock::Mutex;
 use spline_types::volume_spec::Attributes;
+use spline_types::{BlockSize, VolumeName};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,7 +74,7 @@ const MOVE_ENDS: [&str; 4] = ["moved_to", "source", "destination", "old_copy_of"
 const PATHS: &str = "/spline.mds.v1.";
 
 /// Lists the calls of a module.
-type Module = fn(&Arc<Service>) -> Router<Service>;
+type Module = fn(Routes) -> Routes;
 
 const MODULES: &[Module] = &[
     activity::routes,
@@ -109,8 +111,8 @@ pub(crate) struct Service {
     leaderships: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
-    activity: activity::ActivityStore,
-    viewer_links: Arc<Mutex<RateLimit>>,
+    activity: Mutex<activity::ActivityReports>,
+    viewer_links: Mutex<RateLimit>,
 }
 
 impl Service {
@@ -120,8 +122,7 @@ impl Service {
         members: Arc<Members>,
         hosts: Arc<Hosts>,
     ) -> Self {
-        let viewer_links =
-            Arc::new(Mutex::new(RateLimit::per_second(tokens::VIEWER_LINKS_PER_SECOND)));
+        let viewer_links = Mutex::new(RateLimit::per_second(tokens::VIEWER_LINKS_PER_SECOND));
         Self { leaderships, members, hosts, activity: Default::default(), viewer_links }
     }
 
@@ -158,7 +159,7 @@ impl Service {
         let service = Arc::new(self);
         let router =
             MODULES.iter().fold(Router::<Self>::new(Arc::clone(&service)), |all, routes| {
-                all.merge(routes(&service))
+                all.merge(routes(Routes::new(&service)).into_router())
             });
         debug_assert!(
             RIGHTS
@@ -243,6 +244,11 @@ fn optional<T: FromStr<Err = String>>(text: &str) -> Result<Option<T>, Refusal> 
     (!text.is_empty()).then(|| parsed(text)).transpose()
 }
 
+fn block_size(bytes: u32) -> Result<BlockSize, Refusal> {
+    let wrong = || Refusal::invalid(format!("block size must be 512 or 4096: block_size={bytes}"));
+    BlockSize::from_bytes(bytes).ok_or_else(wrong)
+}
+
 /// Reads changes of labels, or selectors.
 fn label_list<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Refusal> {
     if texts.len() > LABEL_LIST_MAX {
@@ -266,4 +272,9 @@ fn legible(text: String) -> String {
 
 fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
+}
+
+fn address(place: PeerAddress) -> pb::ChunkserverAddress {
+    let PeerAddress { id, address, store_uuid } = place;
+    pb::ChunkserverAddress { id: id.get(), address, store_uuid }
 }

@@ -22,7 +22,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "cluster/mds/src/",
-        "service node ops storage metrics config condition grpc_status activity clock",
+        "fixtures service node ops storage metrics config condition grpc_status activity clock",
     ),
     (
         "cluster/raft/src/",

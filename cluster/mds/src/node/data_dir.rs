@@ -267,18 +267,14 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::config_in;
     use crate::node::restore::{Source, restore_with_key};
 
     #[tokio::test]
     async fn no_second_cluster_is_founded_on_a_host_that_has_joined() {
         let dir = tempfile::tempdir().expect("directory");
-        let config = Config {
-            data_dir: dir.path().join("mds"),
-            trust_dir: dir.path().join("trust"),
-            listen: ([127, 0, 0, 1], 0).into(),
-            admin_socket: "".into(),
-            ..Config::default()
-        };
+        let config =
+            Config { trust_dir: dir.path().join("trust"), ..config_in(&dir.path().join("mds")) };
         let name = "two".parse().expect("a name");
         let host = spline_trust::Host {
             name,
@@ -310,12 +306,7 @@ mod tests {
     #[tokio::test]
     async fn no_server_starts_while_a_restore_runs() {
         let dir = tempfile::tempdir().expect("directory");
-        let config = Config {
-            data_dir: dir.path().into(),
-            listen: ([127, 0, 0, 1], 0).into(),
-            admin_socket: "".into(),
-            ..Config::default()
-        };
+        let config = config_in(dir.path());
         let mut restoring = std::pin::pin!(restore_with_key(
             Source::Chunkservers(crate::service::restore_server::serve),
             None,

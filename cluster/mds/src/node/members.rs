@@ -67,16 +67,25 @@ pub(crate) async fn answering(addresses: &[String], cluster: &str) -> Vec<PeerIn
 }
 
 impl MemberGroup for Members {
+    /// Whether this server has the only vote.
     fn is_alone(&self) -> bool {
-        Self::is_alone(self)
+        self.group.status().voters == [self.group.node()]
     }
 
+    /// The other servers, and where they are.
     fn others(&self) -> Vec<(MemberId, SocketAddr)> {
-        Self::others(self)
+        self.book().into_iter().map(|(id, address)| (id, address.socket)).collect()
     }
 
+    /// The addresses for clients, the leader's first. None if there has only been this server.
     fn addresses(&self) -> Vec<String> {
-        Self::addresses(self)
+        let mut all = self.others();
+        if self.leaderships.meta_log.peek(|state| !state.members().is_empty()) {
+            all.push((self.me(), self.address));
+        }
+        let leader = self.group.status().leader.map(member_of);
+        all.sort_by_key(|(id, _)| Some(*id) != leader);
+        all.into_iter().map(|(_, address)| address.to_string()).collect()
     }
 
     fn hand_over_to<'a>(&'a self, wanted: &'a [MemberId]) -> BoxFuture<'a, bool> {
@@ -115,11 +124,6 @@ impl Members {
         self.leaderships.meta_log.peek(|state| state.members().clone())
     }
 
-    /// Whether this server has the only vote.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.group.status().voters == [self.group.node()]
-    }
-
     /// Whether raft may talk to a server. It may once the two have exchanged peer info, which show
     /// whether one runs on an old copy.
     pub(crate) fn has_met(&self, store: &str) -> bool {
@@ -145,22 +149,6 @@ impl Members {
         }
         book.remove(&self.me());
         book
-    }
-
-    /// The other servers, and where they are.
-    pub(crate) fn others(&self) -> Vec<(MemberId, SocketAddr)> {
-        self.book().into_iter().map(|(id, address)| (id, address.socket)).collect()
-    }
-
-    /// The addresses for clients, the leader's first. None if there has only been this server.
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all = self.others();
-        if self.leaderships.meta_log.peek(|state| !state.members().is_empty()) {
-            all.push((self.me(), self.address));
-        }
-        let leader = self.group.status().leader.map(member_of);
-        all.sort_by_key(|(id, _)| Some(*id) != leader);
-        all.into_iter().map(|(_, address)| address.to_string()).collect()
     }
 
     /// Notes the servers that a gateway does not reach. If the leader is one of them, the next

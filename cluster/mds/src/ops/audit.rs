@@ -30,16 +30,6 @@ pub(crate) async fn end(call: &Call, error: Option<&str>, context: Option<&Conte
         && context.meta_log.propose(Command::Audit(entry.into(), None)).await.is_ok()
 }
 
-/// Does and records what a schedule has ordered.
-pub(crate) async fn scheduled<T>(
-    context: &Context,
-    action: &str,
-    details: &[(&str, &str)],
-    work: impl Future<Output = Result<T, Refusal>>,
-) -> Result<T, Refusal> {
-    unasked(context, "(schedule)", action, details, work).await
-}
-
 /// Does and records what no user has ordered. `cause` stands for the user, in brackets that tell it
 /// from one of that name.
 pub(crate) async fn unasked<T>(

@@ -118,13 +118,7 @@ impl Leaderships {
                 return Ok(Arc::clone(&running.leadership));
             }
             let config = self.config.in_effect(state).map_err(Refusal::internal)?;
-            let context = Context::new(
-                self.meta_log.within(number),
-                config,
-                self.metrics.clone(),
-                Arc::clone(&self.clock),
-                Arc::clone(&self.freshness),
-            );
+            let context = self.context(self.meta_log.within(number), config);
             let leadership = Arc::new(Leadership::new(Arc::new(context)));
             *current = Some(Running {
                 leadership: Arc::clone(&leadership),
@@ -138,6 +132,12 @@ impl Leaderships {
             );
             Ok(leadership)
         })
+    }
+
+    /// A context with empty soft state.
+    pub(crate) fn context(&self, meta_log: MetaLog, config: Config) -> Context {
+        let (clock, freshness) = (Arc::clone(&self.clock), Arc::clone(&self.freshness));
+        Context::new(meta_log, config, self.metrics.clone(), clock, freshness)
     }
 
     /// The last leadership, which may be over. For notes that decide nothing.

@@ -35,6 +35,9 @@ pub(crate) const GATEWAY_BYTES_MAX: usize = 255;
 /// Longest place of a gateway, bytes. Gateways send 32.
 pub(crate) const PLACE_BYTES_MAX: usize = 64;
 
+/// Refuses a volume that the caller may not have.
+type Check<'a> = &'a (dyn Fn(&MetaState, &Volume) -> Result<(), Refusal> + Sync);
+
 /// The operations on sessions.
 #[derive(Clone)]
 pub(crate) struct Sessions {
@@ -116,7 +119,7 @@ impl Sessions {
         known: Option<VolumeId>,
         newest: Option<Epoch>,
     ) -> Result<OpenedSession, Refusal> {
-        self.begin(name, gateway, known, resumes.is_some(), |state, volume| {
+        let check = |state: &MetaState, volume: &Volume| {
             may_resume(volume, on_record(state, volume, resumes))?;
             follows(volume, on_record(state, volume, newest))?;
             self.may_open(volume, gateway, force)
@@ -126,8 +129,8 @@ impl Sessions {
             } else {
                 self.require_no_other_waiter(volume, gateway)
             }
-        })
-        .await
+        };
+        self.begin(name, gateway, known, resumes.is_some(), &check).await
     }
 
     /// Opens a session for a file server, whoever has the volume. A server that is deposed after
@@ -144,7 +147,7 @@ impl Sessions {
         let check = |_: &MetaState, volume: &Volume| {
             self.context.file_placements().ensure_assigned(volume, &server.id, assignment)
         };
-        self.begin(name, server, None, false, check).await
+        self.begin(name, server, None, false, &check).await
     }
 
     /// Opens a session for the newest attempt at a round of a mirror, whoever has the volume.
@@ -158,7 +161,7 @@ impl Sessions {
         known: Option<VolumeId>,
     ) -> Result<OpenedSession, Refusal> {
         let check = |state: &MetaState, volume: &Volume| state.ensure_receives(volume, receiver);
-        self.begin(name, receiver, known, false, check).await
+        self.begin(name, receiver, known, false, &check).await
     }
 
     /// The row of a volume that `check` has accepted. After a restore, its segments are counted
@@ -168,7 +171,7 @@ impl Sessions {
         name: &VolumeName,
         gateway: &Gateway,
         known: Option<VolumeId>,
-        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+        check: Check<'_>,
     ) -> Result<Volume, Refusal> {
         check_gateway(gateway)?;
         self.context.may_decide().await?;
@@ -200,10 +203,10 @@ impl Sessions {
         gateway: &Gateway,
         known: Option<VolumeId>,
         resumes: bool,
-        check: impl Fn(&MetaState, &Volume) -> Result<(), Refusal>,
+        check: Check<'_>,
     ) -> Result<OpenedSession, Refusal> {
         for _ in 0..OPEN_ROUNDS {
-            let volume = self.checked(name, gateway, known, &check).await?;
+            let volume = self.checked(name, gateway, known, check).await?;
             let is_old = self.context.meta_log.peek(|state| state.predates_restore(&volume));
             let command = Command::OpenSession {
                 volume: volume.id,

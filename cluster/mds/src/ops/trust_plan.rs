@@ -5,6 +5,7 @@
 
 pub(super) mod worker_role;
 use super::soft_state::host_reports::{MEMORY, Process, Report, Reports, outward};
+use crate::condition::named;
 use spline_metadata::MetaState;
 use spline_metadata::hosts::{ADDRESSES_MAX, HostCommand, HostRow, Phase, Plain, Register};
 use spline_metadata::refusal::Refusal;
@@ -125,7 +126,7 @@ impl View<'_> {
                 if what.is_empty() {
                     place
                 } else {
-                    format!("{place} ({})", super::trust_plan::named(&Vec::from_iter(what)))
+                    format!("{place} ({})", named(&Vec::from_iter(what)))
                 }
             };
         all.into_iter().map(line).collect()
@@ -309,6 +310,20 @@ impl View<'_> {
         }
         (not_ready != register.not_ready).then_some(HostCommand::NotReady(not_ready))
     }
+
+    /// The hosts on which a worker runs although they lack the role.
+    pub(crate) fn workers_without_role(&self) -> Vec<&HostName> {
+        let register = self.state.register();
+        let lacks = |row: &HostRow| {
+            let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);
+            row.current.is_some() && !is_included && !row.roles.contains(&Role::Worker)
+        };
+        let hosts = self.reports.by_host(self.now).into_iter();
+        hosts
+            .filter(|(_, reports)| reports.iter().any(|report| report.process.is_worker()))
+            .filter_map(|(name, _)| register.hosts.get(name).is_some_and(lacks).then_some(name))
+            .collect()
+    }
 }
 
 /// What the leader logs now. A generation is refused once the next one has been in use for `grace`.
@@ -366,32 +381,6 @@ pub(in crate::ops) fn name_all(
     outsiders.iter().map(name).collect()
 }
 
-/// `a, b and 3 more`, so that a message fits on a screen.
-pub(crate) fn named(all: &[impl ToString]) -> String {
-    const NAMED_MAX: usize = 8;
-    let some = all.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match all.len().saturating_sub(NAMED_MAX) {
-        0 => some,
-        more => format!("{some} and {more} more"),
-    }
-}
-
 pub(in crate::ops) fn internal(error: spline_trust::TrustError) -> Refusal {
     Refusal::internal(error.to_string())
-}
-
-impl View<'_> {
-    /// The hosts on which a worker runs although they lack the role.
-    pub(crate) fn workers_without_role(&self) -> Vec<&HostName> {
-        let register = self.state.register();
-        let lacks = |row: &HostRow| {
-            let is_included = !register.has_worker_role && row.roles.contains(&Role::Gateway);
-            row.current.is_some() && !is_included && !row.roles.contains(&Role::Worker)
-        };
-        let hosts = self.reports.by_host(self.now).into_iter();
-        hosts
-            .filter(|(_, reports)| reports.iter().any(|report| report.process.is_worker()))
-            .filter_map(|(name, _)| register.hosts.get(name).is_some_and(lacks).then_some(name))
-            .collect()
-    }
 }

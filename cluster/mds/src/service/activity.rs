@@ -11,10 +11,8 @@ use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::top_request::Order;
-use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_scheduler::topology::{GatewayReport, RefusedVolume, Topology, VolumeWait};
-use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -26,12 +24,9 @@ const REPORT_BYTES_MAX: usize = 256 << 10;
 /// Most volumes in an answer, which then has a few megabytes.
 const SHOWN_MAX: u32 = 10_000;
 
-/// What was reported, and who watches. Clones share it.
-#[derive(Clone, Default)]
-pub(super) struct ActivityStore(Arc<Mutex<ActivityReports>>);
-
+/// What was reported, and who watches.
 #[derive(Default)]
-struct ActivityReports {
+pub(super) struct ActivityReports {
     /// By id and host, because hosts that were copied from one image may have gateways with the
     /// same id.
     gateways: Reports<(String, Option<IpAddr>), pb::VolumesActivity>,
@@ -39,23 +34,20 @@ struct ActivityReports {
     watchers: Watchers,
 }
 
-impl ActivityStore {}
-
 /// Takes a report.
 fn post(service: &Service, put: impl FnOnce(&mut ActivityReports, Instant)) -> pb::ActivityReceipt {
     let now = Instant::now();
-    let mut posted = service.activity.0.lock();
+    let mut posted = service.activity.lock();
     put(&mut posted, now);
     pb::ActivityReceipt { watched: posted.watchers.are_there(now) }
 }
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .with_call(pb::activity::ReportVolumes, report_volumes)
         .with_call(pb::activity::ReportWaits, report_waits)
         .with_call(pb::activity::ReportDisk, report_disk)
         .with_call(pb::activity::Top, top)
-        .into_router()
         .with_request_limit(REPORT_BYTES_MAX)
 }
 
@@ -116,7 +108,7 @@ async fn top(call: &Call, asked: pb::TopRequest) -> Result<pb::TopReply, Refusal
     let leadership = &*call.leadership;
     let (context, now) = (&leadership.context, Instant::now());
     let (settled, gateways, reports) = {
-        let mut posted = call.service.activity.0.lock();
+        let mut posted = call.service.activity.lock();
         (posted.watchers.look(now), posted.gateways.current(now), posted.disks.current(now))
     };
     let only = super::optional_name(&asked.volume)?;

@@ -6,22 +6,20 @@ mod layer;
 
 pub(super) use layer::around;
 
-use super::Service;
 use super::routes::Routes;
 use crate::ops::leadership::Leadership;
 use spline_metadata::MetaState;
 use spline_metadata::record::audit::{End, Entry};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use std::sync::Arc;
 
 /// Entries that one call looks at. That takes a millisecond, and the longest ones stay below gRPC's
 /// limit of 4 MiB.
 const PAGE_ENTRIES: usize = 1000;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service).route(pb::audit::List, list).into_router()
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.route(pb::audit::List, list)
 }
 
 async fn list(

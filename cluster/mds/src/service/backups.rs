@@ -3,7 +3,7 @@
 
 use super::routes::Routes;
 use super::tasks::{shown, shown_if_any};
-use super::{Service, legible, name, optional_name};
+use super::{legible, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::StoredBackup;
 use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
@@ -12,13 +12,11 @@ use crate::ops::tasks::stores::AddedStore;
 use spline_metadata::record::tasks::{Address, Location};
 use spline_metadata::record::tiers::TierSettings;
 use spline_metadata::refusal::{Refusal, RefusalKind};
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::{Era, VolumeId};
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::backups::AddStore, add_store)
         .route(pb::backups::ListStores, list_stores)
         .route(pb::backups::RemoveStore, remove_store)
@@ -28,7 +26,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::backups::Restore, restore)
         .route(pb::backups::Verify, verify)
         .route(pb::backups::Sweep, sweep)
-        .into_router()
 }
 
 async fn add_store(

@@ -4,10 +4,9 @@
 mod status;
 
 use super::routes::{Call, Routes};
-use super::{Service, legible, millis};
+use super::{Service, address, legible, millis};
 use crate::condition::Warning;
 use crate::ops::address_book;
-use crate::ops::address_book::PeerAddress;
 use crate::ops::chunkservers::Reporter;
 use crate::ops::chunkservers::admission::{Denial, OldCopy, Process};
 use crate::ops::chunkservers::heartbeat_reply::{Digests, MemberChange, Orders};
@@ -22,11 +21,9 @@ use spline_metadata::refusal::Refusal;
 use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Most refused connections of a chunkserver that the status shows, and the longest text of each.
@@ -42,8 +39,8 @@ impl Service {
     }
 }
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .with_call(pb::cluster::Register, register)
         .with_call(pb::cluster::Heartbeat, heartbeat)
         .route(pb::cluster::Routes, find_routes)
@@ -52,7 +49,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::cluster::Scrub, scrub)
         .route(pb::cluster::ScrubStatus, scrub_status)
         .route(pb::cluster::Status, status)
-        .into_router()
         .with_request_limit(super::REQUEST_BYTES_MAX)
 }
 
@@ -217,10 +213,7 @@ async fn scrub(
     leadership: &Leadership,
     asked: pb::ScrubRequest,
 ) -> Result<pb::ScrubReply, Refusal> {
-    let volume = Some(&asked.volume)
-        .filter(|name| !name.is_empty())
-        .map(|name| super::name(name))
-        .transpose()?;
+    let volume = super::optional_name(&asked.volume)?;
     leadership.cluster.scrub(volume.as_ref(), asked.bytes_per_second).await?;
     leadership.cluster.scrub_status().await.map(scrub_reply)
 }
@@ -425,11 +418,6 @@ fn salvage_order(order: &SalvageOrder) -> pb::SalvageOrder {
             .map(|it| pb::SessionRef { volume_id: it.volume.get(), epoch: it.epoch.get() })
             .collect(),
     }
-}
-
-fn address(place: PeerAddress) -> pb::ChunkserverAddress {
-    let PeerAddress { id, address, store_uuid } = place;
-    pb::ChunkserverAddress { id: id.get(), address, store_uuid }
 }
 
 /// The routes of the copysets in `wanted`, or of all if it is empty. Unknown copysets are left out.

@@ -4,7 +4,7 @@
 use super::routes::Routes;
 use super::scope::{ensure_readable, own_id, source_name};
 use super::snapshots::{id, snapshot};
-use super::{Service, keys, millis};
+use super::{keys, millis};
 use crate::clock::unix_ms;
 use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{Hold, Orders, Reader, SessionEra, SnapshotInfo, if_found};
@@ -14,16 +14,13 @@ use spline_metadata::record::snapshots::{Layer, Order, SnapshotId};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::snapshots::LayerLocation;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_types::{CopysetId, Epoch, Era, Level, SegmentIndex, VolumeId};
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::eras::Follow, follow)
         .route(pb::eras::OpenSnapshot, open_snapshot)
         .route(pb::eras::KeepSnapshot, keep_snapshot)
-        .into_router()
 }
 
 async fn follow(

@@ -1,6 +1,5 @@
 //! The service `Disks`: operators drain, maintain and remove chunkservers.
 
-use super::Service;
 use super::cluster::{admission, process};
 use super::routes::{Call, Routes};
 use crate::clock::unix_ms;
@@ -10,13 +9,11 @@ use crate::ops::hosts;
 use crate::ops::leadership::Leadership;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_types::ChunkserverId;
-use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::disks::Look, look)
         .route(pb::disks::Drain, drain)
         .route(pb::disks::Keep, keep)
@@ -25,7 +22,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::disks::Maintain, maintain)
         .with_call(pb::disks::Announce, announce)
         .route(pb::disks::BalanceLeaders, balance_leaders)
-        .into_router()
 }
 
 async fn look(

@@ -6,7 +6,7 @@ mod tiers;
 use super::legible;
 use super::routes::{Call, Routes};
 use super::volumes::volume;
-use super::{Service, name, optional, optional_name};
+use super::{name, optional, optional_name};
 use crate::ops::chunkservers::registration::Caller;
 use crate::ops::file_systems::tiers::TierRequest;
 use crate::ops::file_systems::{self, Order, SnapshotTarget, Target, server_client};
@@ -19,19 +19,17 @@ use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Role;
 use spline_types::{AssignmentId, Epoch, Era, Level, VolumeId, VolumeName};
 use std::num::NonZeroU16;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// File systems in one answer.
 const PAGE_LENGTH: usize = 200;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::file_systems::List, list)
         .route(pb::file_systems::Adopt, adopt)
         .route(pb::file_systems::Locate, locate)
@@ -46,7 +44,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::file_systems::NoteTier, note_tier)
         .with_call(pb::file_systems::Poll, poll)
         .route(pb::file_systems::MarkFormatted, mark_formatted)
-        .into_router()
 }
 
 async fn list(

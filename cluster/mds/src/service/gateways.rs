@@ -1,7 +1,7 @@
 //! The service `Gateways`: their heartbeats.
 
+use super::parsed;
 use super::routes::{Call, Routes};
-use super::{Service, parsed};
 use super::{legible, scope};
 use crate::ops::gateways::{self, MoveOrder, Orders};
 use crate::ops::session::check_gateway;
@@ -11,18 +11,16 @@ use spline_keys::KeyId;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{Level, VolumeId};
-use std::sync::Arc;
 
 /// Most keys, and most moves, that are kept of a heartbeat. No gateway has more.
 const LISTED_MAX: usize = 256;
 /// Most aliases: a gateway has no more volumes open.
 const ALIASES_MAX: usize = 4096;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service).with_call(pb::gateways::Poll, poll).into_router()
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.with_call(pb::gateways::Poll, poll)
 }
 
 async fn poll(call: &Call, asked: pb::GatewayPollRequest) -> Result<pb::GatewayPollReply, Refusal> {

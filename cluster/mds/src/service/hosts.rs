@@ -10,11 +10,9 @@ use spline_metadata::MetaState;
 use spline_metadata::hosts::Roles;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::{Generation, HostName, Policy, Role};
 use spline_types::TenantName;
-use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -71,8 +69,8 @@ fn ensure_signer_may(names: &[HostName], is_allowed: bool, remedy: &str) -> Resu
     Ok(())
 }
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .with_call(pb::hosts::Add, add)
         .with_call(pb::hosts::List, list)
         .with_call(pb::hosts::Remove, remove)
@@ -86,7 +84,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .with_call(pb::hosts::Follow, follow)
         .with_call(pb::hosts::Renew, renew)
         .on_every_server(pb::hosts::FetchKeys, fetch_keys)
-        .into_router()
 }
 
 async fn add(call: &Call, asked: pb::AddHostsRequest) -> Result<pb::AddHostsReply, Refusal> {

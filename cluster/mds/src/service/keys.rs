@@ -1,7 +1,7 @@
 //! The service `Keys`, and the key in the answers to those who read a volume.
 
 use super::routes::Routes;
-use super::{Service, name, parsed};
+use super::{name, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::{gateways, keys};
 use spline_keys::{KeyName, WrappedKey};
@@ -10,25 +10,22 @@ use spline_metadata::command::keys::KeyCommand;
 use spline_metadata::record::Volume;
 use spline_metadata::record::keys::{Encryption, KnownKey};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::{TenantId, VolumeId, VolumeName};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 /// Most volume keys in one message, and so in one log entry.
 const BATCH_KEYS: usize = 1000;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::keys::List, list)
         .route(pb::keys::Add, add)
         .route(pb::keys::Rotate, rotate)
         .route(pb::keys::Remove, remove)
         .route(pb::keys::Require, require)
         .route(pb::keys::DeclarePlain, declare_plain)
-        .into_router()
 }
 
 async fn list(

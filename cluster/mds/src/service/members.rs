@@ -11,21 +11,18 @@ use spline_metadata::record::members::MemberId;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::Method;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
-use std::sync::Arc;
 use std::time::Duration;
 use tonic::Extensions;
 use tonic::{Request, Response, Status};
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .with_call(pb::members::Join, join)
         .on_every_server(pb::members::Greet, greet)
         .on_every_server(pb::members::List, list)
         .with_call(pb::members::Remove, remove)
         .with_call(pb::members::Set, set)
         .route(pb::members::Settings, settings)
-        .into_router()
 }
 
 async fn join(call: &Call, asked: pb::MemberCard) -> Result<pb::JoinReply, Refusal> {

@@ -3,7 +3,7 @@
 
 use super::routes::Routes;
 use super::sites::fingerprint;
-use super::{Service, keys, legible, millis, parsed};
+use super::{keys, legible, millis, parsed};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
@@ -18,15 +18,13 @@ use spline_metadata::record::mirrors::{Mirror, MirrorId, Point, PointId, Positio
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::meet_reply;
-use spline_rpc::router::Router;
 use spline_trust::Policy;
 use spline_types::{BlockSize, VolumeKind};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::mirror_work::Poll, poll)
         .route(pb::mirror_work::Meet, meet)
         .route(pb::mirror_work::Cut, cut)
@@ -34,7 +32,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::mirror_work::Accept, accept)
         .route(pb::mirror_work::Receive, receive)
         .route(pb::mirror_work::Advance, advance)
-        .into_router()
 }
 
 async fn poll(
@@ -274,7 +271,6 @@ fn offer(state: &MetaState, mirror: &Mirror) -> pb::MirrorOffer {
 }
 
 fn offered(told: &pb::OfferedVolume) -> Result<Offered, Refusal> {
-    let key = Some(&told.wrapped_key).filter(|key| !key.is_empty()).map(|key| key.parse());
     let block_size = BlockSize::from_bytes(told.block_size);
     Ok(Offered {
         name: parsed(&told.name)?,
@@ -282,7 +278,7 @@ fn offered(told: &pb::OfferedVolume) -> Result<Offered, Refusal> {
         block_size: block_size.ok_or_else(|| Refusal::invalid("the block size is unknown"))?,
         on_unavailable: parsed(&told.on_unavailable)?,
         limits: parsed(&told.limits)?,
-        key: key.transpose().map_err(Refusal::invalid)?,
+        key: super::optional(&told.wrapped_key)?,
         kind: if told.is_file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
     })
 }

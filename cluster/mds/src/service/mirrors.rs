@@ -1,7 +1,7 @@
 //! The service `Mirrors`. For the command line and the HTTP API.
 
 use super::routes::Routes;
-use super::{Service, millis, name, parsed};
+use super::{millis, name, parsed};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::health::mirror_info::MirrorInfo;
@@ -11,12 +11,10 @@ use spline_metadata::MetaState;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Role, ShortName};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
-use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::mirrors::List, list)
         .route(pb::mirrors::Add, add)
         .route(pb::mirrors::Remove, remove)
@@ -26,7 +24,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::mirrors::Promote, promote)
         .route(pb::mirrors::Demote, demote)
         .route(pb::mirrors::Test, test)
-        .into_router()
 }
 
 async fn list(

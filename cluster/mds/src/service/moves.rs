@@ -3,23 +3,20 @@
 use super::routes::Routes;
 use super::scope::own_id;
 use super::volumes::volume;
-use super::{Service, attributes, name};
+use super::{attributes, name};
 use crate::ops::leadership::Leadership;
 use crate::ops::moves::{self, SessionId};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_types::Epoch;
 use spline_types::limits::MOVE_RATE_MIN;
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::moves::Start, start)
         .route(pb::moves::Cancel, cancel)
         .route(pb::moves::Complete, complete)
         .route(pb::moves::Switch, switch)
-        .into_router()
 }
 
 async fn start(

@@ -1,7 +1,7 @@
 //! The service `Nvme`. For the command line, the HTTP API and portals.
 
 use super::routes::{Call, Routes};
-use super::{Service, name, optional_name};
+use super::{name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::nvme::{self, Denial, ExportInfo, SecretChange, portal_poll};
 use crate::ops::soft_state::gateway_location::GatewayLocation;
@@ -11,14 +11,12 @@ use spline_metadata::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use spline_metadata::record::Volume;
 use spline_metadata::record::nvme::{AllowedHosts, NvmeExport};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Network;
 use spline_types::VolumeId;
 use spline_types::ordered::set_of;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 /// The limit of the NVMe specification.
 const NQN_BYTES_MAX: usize = 223;
@@ -27,15 +25,14 @@ const NETWORKS_MAX: usize = 16;
 /// Most characters of an obstacle that are kept.
 const OBSTACLE_MAX: usize = 500;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::nvme::List, list)
         .route(pb::nvme::Export, export)
         .route(pb::nvme::Allow, allow)
         .route(pb::nvme::Deny, deny)
         .route(pb::nvme::Remove, remove)
         .with_call(pb::nvme::Poll, poll)
-        .into_router()
         .with_request_limit(super::REQUEST_BYTES_MAX)
 }
 

@@ -1,7 +1,7 @@
 //! The services `Pools` and `Quotas`. For the command line and orchestrators.
 
 use super::routes::Routes;
-use super::{Service, optional, parsed};
+use super::{optional, parsed};
 use crate::clock::unix_ms;
 use crate::condition::Condition;
 use crate::ops::chunkservers::pools::PoolChange;
@@ -10,21 +10,18 @@ use crate::ops::quotas::{self, LimitChange};
 use spline_metadata::MetaState;
 use spline_metadata::record::pools::Quota;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_scheduler::pool_space::Space;
 use spline_types::{ByteSize, DiskClass};
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::pools::List, list_pools)
         .route(pb::pools::Create, create_pool)
         .route(pb::pools::Set, set_pool)
         .route(pb::pools::Remove, remove_pool)
         .route(pb::quotas::List, list_quotas)
         .route(pb::quotas::Set, set_quota)
-        .into_router()
 }
 
 async fn list_pools(

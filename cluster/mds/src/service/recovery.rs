@@ -1,9 +1,9 @@
 //! The service `Recovery`: backups for operators, the catalogue for chunkservers, and what a
 //! restored server is told.
 
+use super::name;
 use super::routes::{Call, Routes};
 use super::scope::{self, own_id};
-use super::{Service, name};
 use crate::ops::address_book::PeerAddress;
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
@@ -22,26 +22,23 @@ use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::method::Messages;
-use spline_rpc::router::Router;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Era, Level, MoveRecord, ReplicaId, VolumeId,
     VolumeKind,
 };
-use std::sync::Arc;
 
 /// Most bytes of a request: the catalogue of 100,000 open volumes with the longest names.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// Bytes of a piece of a backup, below gRPC's usual limit.
 const PIECE_BYTES: usize = 1 << 20;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .streaming(pb::recovery::Backup, backup)
         .route(pb::recovery::AcceptLoss, accept_loss)
         .with_call(pb::recovery::Attend, attend)
         .route(pb::recovery::Testify, testify)
-        .into_router()
         .with_request_limit(MESSAGE_BYTES_MAX)
 }
 
@@ -95,11 +92,6 @@ async fn attend(call: &Call, asked: pb::AttendRequest) -> Result<pb::AttendReply
     let id = holdings.from.id;
     let question = recovery::attend(&leadership.context, asked.census, holdings).await?;
     crate::ops::hosts::claim(&leadership.context, who, id).await?;
-    let address = |PeerAddress { id, address, store_uuid }| pb::ChunkserverAddress {
-        id: id.get(),
-        address,
-        store_uuid,
-    };
     Ok(pb::AttendReply {
         catalogue: newer.map(|newer| pb::Catalogue {
             history: newer.revision.history,
@@ -110,7 +102,7 @@ async fn attend(call: &Call, asked: pb::AttendRequest) -> Result<pb::AttendReply
         census: question.inventory,
         copysets: question.copysets.iter().map(|id| id.get()).collect(),
         volumes: question.volumes.iter().map(|id| id.get()).collect(),
-        book: question.book.into_iter().map(address).collect(),
+        book: question.book.into_iter().map(super::address).collect(),
     })
 }
 
@@ -206,12 +198,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let id = own_id(volume.id)?;
     let gateway = scope::gateway(asked.gateway, asked.place, Level::new(asked.newest_level));
     check_gateway(&gateway)?;
-    let block_size = BlockSize::from_bytes(volume.block_size).ok_or_else(|| {
-        Refusal::invalid(format!(
-            "block size must be 512 or 4096: block_size={}",
-            volume.block_size
-        ))
-    })?;
+    let block_size = super::block_size(volume.block_size)?;
     check_size(volume.size_bytes, block_size)?;
 
     let stripe = |pb::Segment { index, copysets, .. }| {

@@ -111,6 +111,11 @@ impl Routes {
         Self { router: self.router.route(method, handler), ..self }
     }
 
+    /// Sets the longest request of all calls so far.
+    pub(super) fn with_request_limit(self, bytes: usize) -> Self {
+        Self { router: self.router.with_request_limit(bytes), ..self }
+    }
+
     pub(super) fn into_router(self) -> Router<Service> {
         self.router
     }

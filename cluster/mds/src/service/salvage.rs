@@ -1,31 +1,28 @@
 //! The service `Salvage`: operators end the loss of a quorum, and gateways give the evidence.
 
+use super::name;
 use super::routes::Routes;
 use super::scope::own_id;
 use super::volumes::volume;
-use super::{Service, name};
 use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
 use crate::ops::leadership::Leadership;
 use spline_metadata::record::salvage::{LostRange, Verdict};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_scheduler::salvage_verdicts::Evidence;
 use spline_types::{ChunkserverId, CopysetId, Epoch};
-use std::sync::Arc;
 
 /// The verdict on a volume without a loss.
 const INTACT: &str = "intact";
 /// Largest report: a range for each chunk of the largest volume.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::salvage::Run, run)
         .route(pb::salvage::Losses, losses)
         .route(pb::salvage::AcceptLoss, accept_loss)
         .route(pb::salvage::Report, report)
-        .into_router()
         .with_request_limit(REPORT_BYTES_MAX)
 }
 

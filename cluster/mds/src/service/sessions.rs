@@ -4,24 +4,23 @@ use super::routes::Routes;
 use super::salvage;
 use super::scope::{self, own_id};
 use super::volumes::volume;
-use super::{Service, keys, millis, name, parsed};
+use super::{keys, millis, name, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::session::{Caller, OpenedSession, Renewal, check_gateway};
 use crate::service::cuts_and_readers::segment;
 use crate::storage::meta_log::Revision;
+use futures_util::future::BoxFuture;
 use spline_keys::KeyId;
 use spline_metadata::access::{Operation, only_for_mounts};
 use spline_metadata::record::{Gateway, Volume};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_rpc::token;
 use spline_types::{AssignmentId, Epoch, Level, MoveId, SegmentIndex, VolumeId, VolumeName};
 use std::cmp::Reverse;
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .noting_unreached()
         .route(pb::sessions::Open, open)
         .route(pb::sessions::Wait, wait)
@@ -31,7 +30,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::sessions::Close, close)
         .route(pb::sessions::RecordMove, record_move)
         .route(pb::sessions::AllocateSegment, allocate_segment)
-        .into_router()
 }
 
 async fn open(
@@ -47,7 +45,7 @@ async fn open(
         }
         let opener = Opener { caller: Caller::Receiver, ..opener };
         let open = leadership.sessions.open_standby(&opener.name, &opener.gateway, opener.known);
-        return opener.answer(leadership, open, Level::FIRST).await;
+        return opener.answer(leadership, Box::pin(open), Level::FIRST).await;
     }
     if let Some(assignment) = assignment {
         if token::tenant().is_some() {
@@ -55,12 +53,12 @@ async fn open(
         }
         let opener = Opener { caller: Caller::FileServer, ..opener };
         let open = leadership.sessions.open_assigned(&opener.name, &opener.gateway, assignment);
-        return opener.answer(leadership, open, Level::FIRST).await;
+        return opener.answer(leadership, Box::pin(open), Level::FIRST).await;
     }
 
     let Opener { name, gateway, resumes, known, .. } = &opener;
     let open = leadership.sessions.open(name, gateway, force, *resumes, *known, newest);
-    opener.answer(leadership, open, Level::FIRST).await
+    opener.answer(leadership, Box::pin(open), Level::FIRST).await
 }
 
 async fn wait(
@@ -71,7 +69,7 @@ async fn wait(
     let Opener { name, gateway, resumes, known, .. } = &opener;
     let (waiter, segments) = (asked.waiter, asked.segments_known);
     let wait = leadership.sessions.wait(name, gateway, *resumes, *known, waiter, segments);
-    opener.answer(leadership, wait, Level::SNAPSHOTS).await
+    opener.answer(leadership, Box::pin(wait), Level::SNAPSHOTS).await
 }
 
 async fn stop_waiting(
@@ -89,7 +87,7 @@ async fn take_over(
     let opener = Opener::of(leadership, asked)?;
     let Opener { name, gateway, resumes, known, .. } = &opener;
     let take_over = leadership.sessions.take_over(name, gateway, *resumes, *known);
-    opener.answer(leadership, take_over, Level::SNAPSHOTS).await
+    opener.answer(leadership, Box::pin(take_over), Level::SNAPSHOTS).await
 }
 
 async fn renew(
@@ -208,7 +206,7 @@ impl Opener {
     async fn answer(
         &self,
         leadership: &Leadership,
-        open: impl Future<Output = Result<OpenedSession, Refusal>>,
+        open: BoxFuture<'_, Result<OpenedSession, Refusal>>,
         level: Level,
     ) -> Result<pb::OpenSessionReply, Refusal> {
         let early = leadership.context.meta_log.peek(|state| {

@@ -1,7 +1,7 @@
 //! The service `Sites`. For the command line.
 
 use super::routes::Routes;
-use super::{Service, optional, parsed};
+use super::{optional, parsed};
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
 use crate::ops::sites::{self, AskedSite};
@@ -9,18 +9,15 @@ use spline_metadata::MetaState;
 use spline_metadata::record::mirrors::{ShortName, Site};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_trust::Fingerprint;
-use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::sites::List, list_site)
         .route(pb::sites::Add, add)
         .route(pb::sites::Set, set)
         .route(pb::sites::Remove, remove)
-        .into_router()
 }
 
 async fn list_site(

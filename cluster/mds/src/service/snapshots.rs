@@ -4,19 +4,17 @@
 use super::routes::Routes;
 use super::scope::{source_name, visible_name};
 use super::volumes::volume;
-use super::{Service, attributes, label_list, name, optional, parsed};
+use super::{attributes, label_list, name, optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{DiffPage, DiffQuery, Origin, SnapshotInfo};
 use crate::ops::volume::resolve_attributes;
 use spline_metadata::record::snapshots::{SnapshotId, Stage};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::PoolId;
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::snapshots::Create, create)
         .route(pb::snapshots::List, list)
         .route(pb::snapshots::Rename, rename)
@@ -26,7 +24,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::snapshots::CreateClone, create_clone)
         .route(pb::snapshots::Children, children)
         .route(pb::snapshots::Diff, diff)
-        .into_router()
 }
 
 async fn create(

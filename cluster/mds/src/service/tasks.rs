@@ -1,27 +1,24 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
 use super::routes::Routes;
-use super::{Service, name, optional_name};
+use super::{name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::worker_registry::Worker;
 use crate::ops::tasks::schedules::ScheduleInfo;
 use spline_metadata::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task, Work};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::task_table::no_such_task;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
-use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::tasks::Flatten, flatten_task)
         .route(pb::tasks::List, list_tasks)
         .route(pb::tasks::Get, get_task)
         .route(pb::tasks::Cancel, cancel_task)
         .route(pb::schedules::Set, set_schedule)
         .route(pb::schedules::List, list_schedules)
-        .into_router()
 }
 
 async fn flatten_task(

@@ -1,24 +1,21 @@
 //! The service `Tenants`. For the command line and the HTTP API.
 
 use super::routes::{Call, Routes};
-use super::{Service, optional, parsed};
+use super::{optional, parsed};
 use crate::ops::leadership::Leadership;
 use crate::ops::tenants::{self, AskedSettings, TenantInfo};
 use spline_metadata::record::tenants::{Provenance, TenantRow};
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::TenantName;
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::tenants::List, list)
         .with_call(pb::tenants::Add, add)
         .route(pb::tenants::Set, set)
         .route(pb::tenants::Remove, remove)
         .route(pb::tenants::CollectGarbage, collect_garbage)
-        .into_router()
 }
 
 async fn list(

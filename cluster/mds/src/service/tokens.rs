@@ -12,7 +12,6 @@ use spline_metadata::record::tenants::TenantRow;
 use spline_metadata::record::tokens::{Purpose, Token};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
-use spline_rpc::router::Router;
 use spline_rpc::token::{Grant, Scope};
 use spline_trust::{ApiToken, TokenHash, TokenRole};
 use std::sync::Arc;
@@ -44,8 +43,8 @@ impl Service {
     }
 }
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::tokens::List, list)
         .route(pb::tokens::Add, add)
         .route(pb::tokens::Remove, remove)
@@ -54,7 +53,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .labelled("tokens.link", pb::tokens::LinkAsViewer, link_as_viewer)
         .route(pb::tokens::Redeem, redeem)
         .route(pb::tokens::LogOut, log_out)
-        .into_router()
 }
 
 async fn list(leadership: &Leadership, _: pb::ListTokensRequest) -> Result<pb::TokenList, Refusal> {

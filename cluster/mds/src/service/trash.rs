@@ -2,25 +2,22 @@
 
 use super::routes::Routes;
 use super::volumes::volume;
-use super::{Service, millis, optional_name};
+use super::{millis, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::VolumeInfo;
 use crate::storage::audited_call;
 use spline_metadata::MetaState;
 use spline_metadata::refusal::Refusal;
 use spline_metadata::trash::not_in_trash;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::VolumeId;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::trash::List, list)
         .route(pb::trash::Restore, restore)
         .route(pb::trash::Purge, purge)
-        .into_router()
 }
 
 async fn list(

@@ -3,7 +3,7 @@
 
 use super::routes::Routes;
 use super::scope::author;
-use super::{Service, attributes, label_list, name, optional, optional_name, parsed, scope};
+use super::{attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
 use crate::ops::leadership::Leadership;
 use crate::ops::move_info::RunningMove;
@@ -15,13 +15,11 @@ use spline_metadata::command::snapshots::{NewVolume, SnapshotDisposal};
 use spline_metadata::record::file_systems::FileSystem;
 use spline_metadata::record::keys::Encryption;
 use spline_metadata::refusal::Refusal;
-use spline_rpc::router::Router;
 use spline_rpc::{mds as pb, token};
 use spline_types::{BlockSize, OnUnavailable, TenantId, TenantName, VolumeLimits};
-use std::sync::Arc;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::volumes::Create, create)
         .route(pb::volumes::List, list)
         .route(pb::volumes::Get, get)
@@ -31,7 +29,6 @@ pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
         .route(pb::volumes::Label, label)
         .route(pb::volumes::Protect, protect)
         .route(pb::volumes::Delete, delete)
-        .into_router()
 }
 
 async fn create(
@@ -40,9 +37,7 @@ async fn create(
 ) -> Result<pb::Volume, Refusal> {
     let block_size = match asked.block_size {
         0 => BlockSize::B512,
-        bytes => BlockSize::from_bytes(bytes).ok_or_else(|| {
-            Refusal::invalid(format!("block size must be 512 or 4096: block_size={bytes}"))
-        })?,
+        bytes => super::block_size(bytes)?,
     };
     let on_unavailable = match asked.on_unavailable.as_str() {
         "" => OnUnavailable::Wait,

@@ -1,7 +1,7 @@
 //! The service `Workers`, and the workers' part of the routes.
 
-use super::Service;
 use super::backups::{listed, location, store, tier_settings};
+use super::cuts_and_readers::{layers, segment};
 use super::routes::Routes;
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
@@ -16,10 +16,8 @@ use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as QuestionMessage;
 use spline_rpc::mds::task_order::Work as WorkMessage;
-use spline_rpc::router::Router;
 use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Instant;
 
 /// Most hurt backups that a task's row names. `backup ls` shows all.
@@ -28,13 +26,12 @@ const HURT_MAX: usize = 16;
 /// it can have.
 const NOTES_MAX: usize = 64;
 
-pub(super) fn routes(service: &Arc<Service>) -> Router<Service> {
-    Routes::new(service)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
         .route(pb::workers::Poll, poll)
         .route(pb::workers::Finish, finish)
         .route(pb::workers::Answer, answer)
         .route(pb::workers::FindLayer, find_layer)
-        .into_router()
         .with_request_limit(super::REQUEST_BYTES_MAX)
 }
 
@@ -254,12 +251,8 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
 
     let told = match work.clone() {
         Work::Flatten(id) => {
-            let segments = state.segments(id).map(|(index, segment)| pb::Segment {
-                banned: Vec::new(),
-                index: index.get(),
-                copysets: segment.stripe().iter().map(|copyset| copyset.get()).collect(),
-            });
-            let layers = super::cuts_and_readers::layers(state, state.layers(state.volume(id)?));
+            let segments = state.segments(id).map(|(index, of)| segment(index, of.stripe()));
+            let layers = layers(state, state.layers(state.volume(id)?));
             WorkMessage::Flatten(pb::FlattenWork {
                 volume_id: id.get(),
                 segments: segments.collect(),

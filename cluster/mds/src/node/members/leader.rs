@@ -6,6 +6,7 @@ use super::{Members, PEER_INFO_LIFE};
 use crate::config::may_be_stored;
 use crate::node::peer_info::PeerInfo;
 use crate::ops::context::Context;
+use crate::ops::hosts::MemberGroup;
 use crate::storage::voters::{Step, Voters, node_of};
 use rand::seq::SliceRandom;
 use spline_metadata::MetaState;

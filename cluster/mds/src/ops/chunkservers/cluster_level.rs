@@ -168,10 +168,18 @@ fn are_gone(state: &MetaState, leases: &Leases, next: Level, now: Instant) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::register_chunkserver;
     use spline_metadata::refusal::RefusalKind;
     use spline_scheduler::topology::Heartbeat;
     use spline_types::ChunkserverId;
     use std::time::Duration;
+
+    fn register(state: &mut MetaState, number: u32) {
+        let (store, address) = (format!("store{number}"), format!("10.0.0.{number}:6800"));
+        state
+            .apply(&register_chunkserver(&store, &address, &format!("z{number}")))
+            .expect("registered");
+    }
 
     #[test]
     fn a_new_cluster_begins_at_the_level_that_its_first_chunkservers_know() {
@@ -181,15 +189,7 @@ mod tests {
                 (MetaState::default(), Topology::new(Duration::from_secs(5), now));
             state.apply(&Command::FoundAt { level: founded_at }).expect("founded");
             for (number, known) in (1..).zip(known) {
-                let command = Command::RegisterChunkserver {
-                    store_uuid: format!("store{number}"),
-                    address: format!("10.0.0.{number}:6800"),
-                    zone: format!("z{number}"),
-                    election_max_ms: 1000,
-                    replaces: None,
-                    now_ms: 1,
-                };
-                state.apply(&command).expect("registered");
+                register(&mut state, number);
                 topology.registered(ChunkserverId::new(number), known, now);
             }
             initial_level(&state, &topology, limit)
@@ -212,15 +212,7 @@ mod tests {
         let start = Instant::now();
         let (mut state, mut topology) = (MetaState::default(), Topology::new(down_after, start));
         for number in 1..=3 {
-            let command = Command::RegisterChunkserver {
-                store_uuid: format!("store{number}"),
-                address: format!("10.0.0.{number}:6800"),
-                zone: format!("z{number}"),
-                election_max_ms: 1000,
-                replaces: None,
-                now_ms: 1,
-            };
-            state.apply(&command).expect("registered");
+            register(&mut state, number);
         }
 
         let next = Level::new(2);

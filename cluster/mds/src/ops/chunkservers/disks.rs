@@ -295,22 +295,14 @@ fn select(state: &MetaState, what: &str) -> Result<Vec<ChunkserverId>, Refusal> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::register_chunkserver;
     use spline_scheduler::topology::{Heartbeat, ReplicaReport};
     use spline_types::{CopysetId, ReplicaId};
 
     fn cluster() -> MetaState {
         let mut state = MetaState::default();
         for (address, zone) in [("a:1", "z1"), ("a:2", "z2"), ("[::1]:1", "z2")] {
-            let (store_uuid, address, zone) = (address.into(), address.into(), zone.into());
-            let command = Command::RegisterChunkserver {
-                store_uuid,
-                address,
-                zone,
-                election_max_ms: 1,
-                replaces: None,
-                now_ms: 1,
-            };
-            state.apply(&command).expect("registered");
+            state.apply(&register_chunkserver(address, address, zone)).expect("registered");
         }
         state
             .apply(&Command::CreateCopysets {

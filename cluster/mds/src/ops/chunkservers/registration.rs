@@ -239,6 +239,7 @@ fn port(address: &str) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::register_chunkserver;
     use spline_metadata::command::Command;
     use spline_metadata::refusal::RefusalKind;
     use std::time::Duration;
@@ -286,15 +287,7 @@ mod tests {
     /// A cluster with one chunkserver, which registered with a build that accepted any address.
     fn cluster(address: &str) -> MetaState {
         let mut state = MetaState::default();
-        let command = Command::RegisterChunkserver {
-            store_uuid: "store1".into(),
-            address: address.into(),
-            zone: "z1".into(),
-            election_max_ms: 1000,
-            replaces: None,
-            now_ms: 1,
-        };
-        state.apply(&command).expect("registered");
+        state.apply(&register_chunkserver("store1", address, "z1")).expect("registered");
         state
     }
 
@@ -356,14 +349,8 @@ mod tests {
             ("two", "two"),
         ];
         for (id, (host, zone)) in (1..).zip(disks) {
-            let command = Command::RegisterChunkserver {
-                store_uuid: format!("store{id}"),
-                address: format!("{host}:680{id}"),
-                zone: zone.into(),
-                election_max_ms: 1000,
-                replaces: None,
-                now_ms: 1,
-            };
+            let command =
+                register_chunkserver(&format!("store{id}"), &format!("{host}:680{id}"), zone);
             state.apply(&command).expect("registered");
             state.set_owner(id, host);
         }

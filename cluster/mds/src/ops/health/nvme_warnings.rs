@@ -74,11 +74,12 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::create_volume;
     use crate::ops::soft_state::gateway_location::GatewayLocation;
     use crate::ops::soft_state::portal_registry::{Poll, Report};
     use spline_metadata::command::Command;
     use spline_metadata::command::nvme::NvmeCommand;
-    use spline_types::{BlockSize, Level, OnUnavailable, VolumeId, VolumeLimits};
+    use spline_types::{Level, VolumeId};
     use std::net::SocketAddr;
     use std::time::Duration;
 
@@ -90,15 +91,7 @@ mod tests {
     }
 
     fn exported() -> MetaState {
-        let create = Command::CreateVolume {
-            name: "v".parse().expect("name"),
-            size: 1 << 20,
-            block_size: BlockSize::B512,
-            on_unavailable: OnUnavailable::Wait,
-            limits: VolumeLimits::NONE,
-            attributes: Default::default(),
-            now_ms: 1,
-        };
+        let create = create_volume("v");
         let export = NvmeCommand::Export {
             portals: (0..3).map(address).collect(),
             replaces: true,

@@ -1,5 +1,6 @@
 //! Phrases of the warnings.
 
+use crate::condition::named;
 use spline_types::ChunkserverId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,12 +12,8 @@ pub(super) const LINES_MAX: usize = 4;
 
 /// `chunkserver 1`, or `chunkservers 1, 2 and 3 more`.
 pub(super) fn names(ids: &BTreeSet<ChunkserverId>) -> String {
-    let named: Vec<String> = ids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     let plural = if ids.len() == 1 { "" } else { "s" };
-    match ids.len() - named.len() {
-        0 => format!("chunkserver{plural} {}", named.join(", ")),
-        more => format!("chunkserver{plural} {} and {more} more", named.join(", ")),
-    }
+    format!("chunkserver{plural} {}", named(&Vec::from_iter(ids)))
 }
 
 pub(super) fn are(ids: &BTreeSet<ChunkserverId>) -> String {

@@ -2,10 +2,10 @@
 //! not reach.
 
 use super::phrases::{LINES_MAX, span};
-use crate::condition::Condition;
 use crate::condition::Kind;
+use crate::condition::{Condition, named};
 use crate::ops::soft_state::host_reports::outward;
-use crate::ops::trust_plan::{View, named};
+use crate::ops::trust_plan::View;
 use std::time::Duration;
 
 impl Condition {

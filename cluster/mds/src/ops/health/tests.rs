@@ -1,4 +1,5 @@
 use super::*;
+use crate::fixtures::register_chunkserver;
 use spline_metadata::command::pools::PoolCommand;
 use spline_metadata::command::replicas::Decision;
 use spline_metadata::command::{Command, Members};
@@ -41,22 +42,19 @@ impl Lab {
 
     fn new() -> Self {
         let mut lab = Self::empty(&["a", "b", "c", "d"]);
-        let copysets = vec![Members([1, 2, 3].map(id).to_vec()); 2];
-        lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
+        lab.create_copysets(&[[1, 2, 3]; 2]);
         lab.hear_all(&[1, 2, 3, 4], lab.start);
         lab
     }
 
     fn register(&mut self, number: u32, address: &str, zone: &str) {
-        let command = Command::RegisterChunkserver {
-            store_uuid: format!("store{number}"),
-            address: address.to_owned(),
-            zone: zone.to_owned(),
-            election_max_ms: 1000,
-            replaces: None,
-            now_ms: 1,
-        };
+        let command = register_chunkserver(&format!("store{number}"), address, zone);
         self.state.apply(&command).expect("registered");
+    }
+
+    fn create_copysets(&mut self, members: &[[u32; 3]]) {
+        let copysets = members.iter().map(|it| Members(it.map(id).to_vec())).collect();
+        self.state.apply(&Command::CreateCopysets { copysets }).expect("created");
     }
 
     fn hear(&mut self, number: u32, heartbeat: Heartbeat, now: Instant) {
@@ -166,8 +164,7 @@ fn two_of_three_are_lost_and_writes_wait_whatever_the_leader_says() {
 #[test]
 fn no_rebuild_is_promised_that_has_no_place() {
     let mut lab = Lab::empty(&["a", "b", "c", "a"]);
-    let copysets = vec![Members([1, 2, 3].map(id).to_vec()); 2];
-    lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
+    lab.create_copysets(&[[1, 2, 3]; 2]);
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 4], later);
     lab.says(later, "start what is down, or add a disk in another zone: no chunkserver could");
@@ -187,8 +184,7 @@ fn no_rebuild_is_promised_that_has_no_place() {
 #[test]
 fn copysets_without_a_place_are_counted_beside_those_that_have_one() {
     let mut lab = Lab::empty(&["a", "b", "c", "a", "d"]);
-    let copysets = [[1, 2, 3], [2, 5, 3]].map(|it| Members(it.map(id).to_vec()));
-    lab.state.apply(&Command::CreateCopysets { copysets: copysets.to_vec() }).expect("created");
+    lab.create_copysets(&[[1, 2, 3], [2, 5, 3]]);
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 4], later);
     lab.hear(5, Heartbeat { full: true, ..Heartbeat::default() }, later);
@@ -199,8 +195,7 @@ fn copysets_without_a_place_are_counted_beside_those_that_have_one() {
 #[test]
 fn no_rebuild_is_promised_while_many_hosts_are_silent() {
     let mut lab = Lab::empty(&["a", "b", "c", "d", "e"]);
-    let copysets = [[1, 2, 3], [1, 2, 4]].map(|it| Members(it.map(id).to_vec()));
-    lab.state.apply(&Command::CreateCopysets { copysets: copysets.to_vec() }).expect("created");
+    lab.create_copysets(&[[1, 2, 3], [1, 2, 4]]);
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 5], later);
     lab.says(later, "while so many are silent, nothing is rebuilt");
@@ -273,11 +268,7 @@ fn a_member_without_an_address_of_its_own_is_told() {
     // works.
     lab.register(3, "0.0.0.0:6803", "c");
     assert_eq!(lab.told(lab.start), (Writes::GoOn, vec!["address"]));
-    assert!(
-        lab.text(lab.start).contains("chunkserver 3 has no address"),
-        "{}",
-        lab.text(lab.start)
-    );
+    lab.says(lab.start, "chunkserver 3 has no address");
     // Another chunkserver has moved to this address.
     let moved = Command::MoveChunkserver { chunkserver: id(4), address: "0.0.0.0:6803".into() };
     lab.state.apply(&moved).expect("moved");
@@ -590,10 +581,8 @@ fn an_upgrade_may_take_a_week_whoever_leads_the_metadata() {
 #[test]
 fn the_largest_cluster_fails_in_three_lines() {
     let mut lab = Lab::empty(&["a", "b", "c", "d"].repeat(25));
-    let copysets = (0..10_000)
-        .map(|at| Members([0, 1, 2].map(|next| id((at + next) % 100 + 1)).to_vec()))
-        .collect();
-    lab.state.apply(&Command::CreateCopysets { copysets }).expect("created");
+    let members = |at: u32| [0, 1, 2].map(|next| (at + next) % 100 + 1);
+    lab.create_copysets(&Vec::from_iter((0..10_000).map(members)));
     let text = lab.text(lab.start + DOWN_AFTER);
     assert!(text.lines().count() == 3 && text.contains("7, 8 and 92 more are down"), "{text}");
     assert!(text.contains("10000 of 10000 copysets have no living replica"), "{text}");
@@ -612,11 +601,9 @@ fn a_wait_is_blamed_on_the_slow_followers_and_not_on_their_leader() {
     };
     let report = |waits, is_older| GatewayReport {
         gateway: "g".into(),
-        host: None,
         waits,
-        relayed: Vec::new(),
-        refused: Vec::new(),
         is_older,
+        ..Default::default()
     };
     lab.topology.report_gateway(report(vec![wait], false), now);
     assert_eq!(lab.told(now), (Writes::Wait, vec!["guest_waits"]));

@@ -63,13 +63,8 @@ impl Hosts {
             && self.leaderships.meta_log.peek(|state| state.members().is_empty())
         {
             let leaderships = &self.leaderships;
-            let context = Context::new(
-                leaderships.meta_log.clone(),
-                leaderships.config.clone(),
-                leaderships.metrics.clone(),
-                Arc::clone(&leaderships.clock),
-                Arc::clone(&leaderships.freshness),
-            );
+            let context =
+                leaderships.context(leaderships.meta_log.clone(), leaderships.config.clone());
             return self.prepare(&context).await.or_else(|refusal| {
                 let is_new =
                     leaderships.meta_log.peek(|state| state.is_new() && !state.register().exists());

@@ -3,8 +3,9 @@
 
 use super::{Hosts, confined_roles, log, worker_role};
 use crate::clock::unix_ms;
+use crate::condition::named;
 use crate::ops::context::Context;
-use crate::ops::trust_plan::{Outsider, View, internal, name_all, named};
+use crate::ops::trust_plan::{Outsider, View, internal, name_all};
 use spline_metadata::hosts::{HOSTS_MAX, HostCommand, Invitation, Plain, Roles};
 use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, Network, Role, Token};

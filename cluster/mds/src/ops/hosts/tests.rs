@@ -12,7 +12,7 @@ use crate::condition::Condition;
 use crate::ops::soft_state::host_reports::{HostCertificate, Process, Report, Reports};
 use crate::ops::trust_plan::{self, View};
 use spline_metadata::MetaState;
-use spline_metadata::command::Command;
+use spline_metadata::command::{Command, MemberCommand};
 use spline_metadata::hosts::{HostCommand, HostRow, Invitation, Plain, Signing};
 use spline_trust::{
     Authority, Certificate, Generation, Host, HostName, PublicKey, Role, SecretHash,
@@ -125,6 +125,12 @@ impl Lab {
 
     fn join(&mut self, token: SecretHash, key: u8) -> Result<(), String> {
         self.log(HostCommand::Join(token, self.signing(key), Some(ip(key))))
+    }
+
+    /// A metadata server at the address of this host joins.
+    fn add_member(&mut self, host: u8) {
+        let member = MemberCommand::Join("store".into(), (ip(host), 6700).into());
+        self.state.apply(&Command::Members(member)).expect("is a member");
     }
 
     fn admit(&mut self, host: u8) {

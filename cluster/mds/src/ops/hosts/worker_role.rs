@@ -2,9 +2,9 @@
 //! hosts that run a worker get it.
 
 use super::{Hosts, log};
+use crate::condition::named;
 use crate::ops::context::Context;
 use crate::ops::soft_state::worker_registry::Worker;
-use crate::ops::trust_plan::named;
 use crate::ops::trust_plan::worker_role::is_due;
 use spline_metadata::MetaState;
 use spline_metadata::hosts::Roles;

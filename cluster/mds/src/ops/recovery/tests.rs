@@ -3,6 +3,7 @@
 mod snapshots;
 
 use super::sessions;
+use crate::fixtures::open_session;
 use crate::ops::address_book::PeerAddress;
 use crate::ops::soft_state::inventory::{Holdings, Inventory, ReplicaInventory};
 use crate::ops::soft_state::recovery_progress::Recovery;
@@ -163,13 +164,7 @@ impl Rig {
 
     fn open(&mut self, id: u64) -> Result<Answer, RefusalKind> {
         let Volume { id: volume, epoch, .. } = *self.volume(id);
-        let open = Command::OpenSession {
-            volume,
-            epoch,
-            gateway: "other".into(),
-            resumes: false,
-            now_ms: 1,
-        };
+        let open = open_session(volume, epoch, "other".into());
         self.state.apply(&open).map_err(|refusal| refusal.kind)
     }
 

@@ -33,7 +33,7 @@ impl Sessions {
             self.may_wait(state, volume, gateway, seen)?;
             self.context.waiters().grant(volume, gateway, number, Instant::now())
         };
-        let volume = self.checked(name, gateway, known, check).await?;
+        let volume = self.checked(name, gateway, known, &check).await?;
         if segments_known.is_none() {
             tracing::info!(
                 volume = %name,
@@ -61,7 +61,7 @@ impl Sessions {
             self.context.waiters().note_takeover(volume, Instant::now());
             Ok(())
         };
-        self.begin(name, gateway, known, false, check).await
+        self.begin(name, gateway, known, false, &check).await
     }
 
     fn may_wait(

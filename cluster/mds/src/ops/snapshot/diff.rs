@@ -299,13 +299,6 @@ fn first_cursor(state: &MetaState, query: &DiffQuery) -> Result<DiffCursor, Refu
              changed: from={from}"
         )));
     }
-    if state.level() < Level::REDIRECTS {
-        return Err(Refusal::precondition(format!(
-            "a diff needs a newer level of the cluster: when all servers and gateways run this \
-             build, run `spline cluster upgrade`, then try again: level={} needed={}",
-            state.level(),
-            Level::REDIRECTS
-        )));
-    }
+    state.require_level(Level::REDIRECTS, "a diff")?;
     Ok(DiffCursor { volume: newer.volume, older: older.era, newer: newer.era, offset: 0 })
 }

@@ -1,15 +1,14 @@
 //! How far the recovery after a restore has come: the inventory under way, the volumes that were
 //! counted, and the last catalogue.
 
-use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
+use crate::condition::{Kind, named};
 use crate::ops::soft_state::inventory::{Inventory, Missing};
 use crate::storage::meta_log::Revision;
 use spline_metadata::MetaState;
 use spline_types::VolumeId;
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -17,9 +16,6 @@ use tokio::sync::Notify;
 /// An open relies on an inventory that began at most so long ago, because the volume's gateway may
 /// have written since. Enough for the inventory of a large cluster and the next attempt to open.
 pub(in crate::ops) const RECOUNT_LIFE: Duration = Duration::from_secs(10);
-
-/// Most ids that a warning names.
-const NAMED_MAX: usize = 8;
 
 /// The inventory under way.
 #[derive(Default)]
@@ -128,14 +124,6 @@ impl Recovery {
              build, because older ones do not answer; if their disks are lost, run spline mds \
              accept-loss"
         ))
-    }
-}
-
-fn named(ids: &[impl Display]) -> String {
-    let some: Vec<_> = ids.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    match ids.len() - some.len() {
-        0 => some.join(", "),
-        more => format!("{} and {more} more", some.join(", ")),
     }
 }
 

@@ -16,6 +16,9 @@ use spline_metadata::schedule_rule::{Rule, name_at};
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
 use spline_types::{Era, VolumeName};
 
+/// Stands for the user in the audit log, for what a schedule has ordered.
+const CAUSE: &str = "(schedule)";
+
 /// A schedule as people see it.
 pub(crate) struct ScheduleInfo {
     /// The name of its volume.
@@ -146,7 +149,7 @@ impl Tasks {
     async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
         let names = [snapshot_name(volume)?];
         let cut = self.snapshots.cut(&names, Origin::Schedule, false);
-        audit::scheduled(&self.context, "snapshot.create", &[("name", names[0].as_str())], cut)
+        audit::unasked(&self.context, CAUSE, "snapshot.create", &[("name", names[0].as_str())], cut)
             .await
             .map(drop)
     }
@@ -159,7 +162,7 @@ impl Tasks {
             self.log(TaskCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
         };
         let details = [("source", volume.as_str()), ("store", store)];
-        audit::scheduled(&self.context, "backup.create", &details, start).await.map(drop)
+        audit::unasked(&self.context, CAUSE, "backup.create", &details, start).await.map(drop)
     }
 
     /// Deletes the backups that a schedule does not keep, if it has made a new one.
@@ -190,8 +193,9 @@ impl Tasks {
             {
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
-                audit::scheduled(
+                audit::unasked(
                     &self.context,
+                    CAUSE,
                     "backup.delete",
                     &details,
                     self.ask(&store, delete),

@@ -2,6 +2,7 @@
 //! must rebuild the state. They are here, because they also check the warnings that follow.
 
 use crate::condition::Condition;
+use crate::fixtures::register_chunkserver;
 use spline_metadata::MetaState;
 use spline_metadata::command::snapshots::{
     Cut, Done, NewClone, Part, SnapshotCommand, SnapshotDisposal, Stripe,
@@ -75,18 +76,10 @@ fn done() -> Ending {
 impl Lab {
     fn new() -> Self {
         let mut lab = Self { now: 1, ..Self::default() };
-        let (store_uuid, zone) = Default::default();
         for command in [
             Command::Found { cluster: "c".into() },
             Command::RaiseLevel { level: Level::SNAPSHOTS, force: false },
-            Command::RegisterChunkserver {
-                store_uuid,
-                address: "127.0.0.1:1".into(),
-                zone,
-                election_max_ms: 1,
-                replaces: None,
-                now_ms: 1,
-            },
+            register_chunkserver("", "127.0.0.1:1", ""),
             Command::CreateCopysets { copysets: vec![Members(vec![ChunkserverId::new(1)])] },
         ] {
             lab.apply(command).unwrap();

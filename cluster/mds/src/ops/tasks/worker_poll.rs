@@ -197,7 +197,8 @@ fn barred_store<'a>(state: &'a MetaState, report: &Report) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Mds};
+    use crate::Mds;
+    use crate::fixtures::config_in;
     use spline_metadata::command::Command;
     use spline_metadata::record::tasks::Work;
     use spline_types::Level;
@@ -218,13 +219,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_that_leaves_while_its_poll_waits_for_its_turn_takes_no_task() {
         let dir = tempfile::tempdir().expect("a directory");
-        let config = Config {
-            data_dir: dir.path().to_path_buf(),
-            listen: ([127, 0, 0, 1], 0).into(),
-            admin_socket: "".into(),
-            ..Config::default()
-        };
-        let mds = Mds::start_without_services(config).await.expect("starts");
+        let mds = Mds::start_without_services(config_in(dir.path())).await.expect("starts");
         let leadership = mds.members.leaderships.current().await.expect("leads");
         let tasks = &leadership.tasks;
         for level in (Level::FIRST.get()..=Level::newest().get()).map(Level::new) {

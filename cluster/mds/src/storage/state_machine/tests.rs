@@ -1,10 +1,11 @@
 //! The machine over real tables: restarts, replays, checkpoints, snapshots.
 
 use super::*;
+use crate::fixtures::create_volume;
 use crate::metrics::Metrics;
 use prometheus_client::registry::Registry;
 use spline_metadata::record::Volume;
-use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
+use spline_types::Level;
 use std::path::Path;
 
 fn machine(dir: &Path) -> Machine {
@@ -17,16 +18,7 @@ fn at(index: u64) -> LogPosition {
 }
 
 fn create(name: &str) -> LogCommand {
-    let command = Command::CreateVolume {
-        name: name.parse().expect("name"),
-        size: 1 << 20,
-        block_size: BlockSize::B512,
-        on_unavailable: OnUnavailable::Wait,
-        limits: VolumeLimits::NONE,
-        now_ms: 1,
-        attributes: Default::default(),
-    };
-    LogCommand::new(command.encode(Level::FIRST).into(), Bytes::new())
+    LogCommand::new(create_volume(name).encode(Level::FIRST).into(), Bytes::new())
 }
 
 fn names(machine: &Machine) -> Vec<String> {

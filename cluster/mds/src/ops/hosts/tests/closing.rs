@@ -1,8 +1,8 @@
 //! From an open cluster to a closed one.
 
 use super::*;
+use crate::fixtures;
 use crate::ops::trust_plan::name_all;
-use spline_metadata::command::MemberCommand;
 
 fn open() -> Lab {
     let mut lab = Lab::with(&[1]);
@@ -36,9 +36,7 @@ fn a_host_is_ready_when_all_its_processes_are_and_then_blocks_nothing() {
 #[test]
 fn a_stranger_blocks_for_ten_minutes_and_a_silent_server_until_it_joins() {
     let mut lab = open();
-    lab.state
-        .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(3), 6700).into())))
-        .expect("joins");
+    lab.add_member(3);
     lab.reports.note_plain(ip(9), lab.now);
     lab.pass(599);
     assert_eq!(lab.view().speak_plain(), ["10.0.0.3 (mds)", "10.0.0.9"]);
@@ -66,14 +64,8 @@ fn an_opening_is_for_its_networks_and_its_time() {
 }
 
 fn register_chunkserver(lab: &mut Lab, host: u8) {
-    let command = Command::RegisterChunkserver {
-        store_uuid: format!("store{host}"),
-        address: format!("{}:6800", ip(host)),
-        zone: "z".into(),
-        election_max_ms: 1000,
-        replaces: None,
-        now_ms: 1,
-    };
+    let command =
+        fixtures::register_chunkserver(&format!("store{host}"), &format!("{}:6800", ip(host)), "z");
     lab.state.apply(&command).expect("registers");
 }
 
@@ -140,9 +132,7 @@ fn a_server_that_is_fenced_with_an_open_port_is_named_but_not_awaited() {
 #[test]
 fn all_hosts_get_one_name_each() {
     let mut lab = open();
-    lab.state
-        .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(22), 6700).into())))
-        .expect("joins");
+    lab.add_member(22);
     let mut two_interfaces = lab.report(2, "chunkserver", 0);
     two_interfaces.process.listen = Some((ip(22), 6800).into());
     lab.reports.note(two_interfaces, lab.now);
@@ -168,9 +158,7 @@ fn all_hosts_get_one_name_each() {
 #[test]
 fn no_metadata_server_is_locked_out() {
     let mut lab = open();
-    lab.state
-        .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(3), 6700).into())))
-        .expect("joins");
+    lab.add_member(3);
     let token = lab.invite(3);
     refused(lab.join(token, 3), "--role mds");
     let next = [
@@ -187,9 +175,7 @@ fn no_metadata_server_is_locked_out() {
 #[test]
 fn keys_go_to_listed_hosts_and_during_a_replacement_only_to_the_addresses_of_members() {
     let mut lab = open();
-    lab.state
-        .apply(&Command::Members(MemberCommand::Join("store".into(), (ip(3), 6700).into())))
-        .expect("joins");
+    lab.add_member(3);
     lab.must(HostCommand::Certify(name(3), Role::ALL.into(), lab.signing(3), None));
     let given = |lab: &Lab| {
         [(Some(3), 3), (Some(3), 9), (Some(9), 3), (Some(1), 3), (None, 3)].map(|(shown, from)| {

@@ -1,7 +1,6 @@
 //! What the register lets a signer do.
 
 use super::*;
-use spline_metadata::command::MemberCommand;
 
 fn invite(lab: &mut Lab, host: u8, role: Role, is_by_signer: bool) -> Result<SecretHash, String> {
     let hash = format!("{:032x}", lab.state.register().revision).parse().expect("a hash");
@@ -27,8 +26,7 @@ fn a_signer_changes_no_host_that_has_or_gets_another_role() {
 fn a_signer_joins_for_its_hosts_even_from_the_address_of_a_metadata_server() {
     let mut lab = Lab::with(&[]);
     lab.state.apply(&Command::FoundAt { level: Level::POOLS }).expect("is founded");
-    let member = MemberCommand::Join("store".into(), (ip(1), 6700).into());
-    lab.state.apply(&Command::Members(member)).expect("is a member");
+    lab.add_member(1);
     let own = lab.invite(2);
     refused(lab.join(own, 1), "runs a metadata server");
 

@@ -214,14 +214,7 @@ fn a_lost_layer_of_unknown_size_grows_with_its_volume() {
     let (grown, mut rig) = resized(end(upgraded(rig(&[])), told()));
     assert_eq!(grown, (5, 5));
     let gateway = spline_metadata::record::Gateway { level: Level::WORKERS, .."h".into() };
-    let open = Command::OpenSession {
-        volume: B,
-        epoch: Epoch::new(5),
-        gateway,
-        resumes: false,
-        now_ms: 1,
-    };
-    rig.state.apply(&open).expect("opened");
+    rig.state.apply(&open_session(B, Epoch::new(5), gateway)).expect("opened");
     assert_eq!(
         rig.state.apply(&resize(6)).map_err(|refusal| refusal.kind),
         Err(RefusalKind::InUse)
@@ -352,14 +345,7 @@ fn a_flatten_waits_for_a_gateway_that_may_know_other_segments() {
         } else {
             let gateway =
                 spline_metadata::record::Gateway { level: Level::SNAPSHOTS, .."h".into() };
-            let open = Command::OpenSession {
-                volume: B,
-                epoch: Epoch::new(5),
-                gateway,
-                resumes: false,
-                now_ms: 1,
-            };
-            rig.state.apply(&open).expect("opened");
+            rig.state.apply(&open_session(B, Epoch::new(5), gateway)).expect("opened");
         }
         assert!(rig.state.next_attempt(2).is_some());
     }

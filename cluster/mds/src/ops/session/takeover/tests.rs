@@ -1,37 +1,23 @@
 //! What a waiting export is told after a restore of the metadata.
 
 use super::*;
+use crate::fixtures::{create_volume, open_session};
 use spline_metadata::command::Command;
 use spline_metadata::command::recovery::Step;
 use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
 use spline_metadata::refusal::RefusalKind;
-use spline_types::{BlockSize, Level, OnUnavailable, VolumeLimits};
+use spline_types::Level;
 
 const VOLUME: VolumeId = VolumeId::new(1);
 
 /// From a backup in which the volume was open.
 fn restored() -> MetaState {
     let mut state = MetaState::default();
-    let create = Command::CreateVolume {
-        name: "a".parse().unwrap(),
-        size: 1 << 20,
-        block_size: BlockSize::B512,
-        on_unavailable: OnUnavailable::Wait,
-        limits: VolumeLimits::NONE,
-        attributes: Default::default(),
-        now_ms: 1,
-    };
     state.apply(&Command::RaiseLevel { level: Level::SALVAGE, force: false }).unwrap();
-    state.apply(&create).unwrap();
+    state.apply(&create_volume("a")).unwrap();
 
-    let open = Command::OpenSession {
-        volume: VOLUME,
-        epoch: state.volume(VOLUME).unwrap().epoch,
-        gateway: Gateway { level: Level::SALVAGE, .."g".into() },
-        resumes: false,
-        now_ms: 1,
-    };
-    state.apply(&open).unwrap();
+    let gateway = Gateway { level: Level::SALVAGE, .."g".into() };
+    state.apply(&open_session(VOLUME, state.volume(VOLUME).unwrap().epoch, gateway)).unwrap();
 
     state.begin_recovery(1);
     let (last_volume, last_copyset, last_number, replicas, retired) = Default::default();
