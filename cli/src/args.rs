@@ -12,6 +12,7 @@ use crate::commands::nbd::NbdCommand;
 use crate::commands::vhost::VhostCommand;
 use crate::commands::volume::VolumeCommand;
 use crate::flags::Global;
+use crate::ui::exit_status::help_with_example;
 use clap::{Parser, Subcommand};
 
 /// Replicated volumes as block devices and shared file systems
@@ -49,28 +50,16 @@ pub(crate) enum Command {
     Volume(VolumeCommand),
     /// Create, mount and check file systems that many hosts share. The commands of volumes resize,
     /// snapshot, back up and delete them
-    #[command(
-        subcommand,
-        after_help = format!(
-            "Example:\n  spline fs create shared 100G\n\n{}",
-            crate::ui::exit_status::HELP
-        )
-    )]
+    #[command(subcommand, after_help = help_with_example("spline fs create shared 100G"))]
     Fs(crate::commands::fs::FsCommand),
     /// List, restore and purge deleted volumes
-    #[command(
-        subcommand,
-        after_help = format!("Example:\n  spline trash restore disk0\n\n{}", crate::ui::exit_status::HELP)
-    )]
+    #[command(subcommand, after_help = help_with_example("spline trash restore disk0"))]
     Trash(crate::commands::trash::TrashCommand),
     /// Create, list, label, rename and delete snapshots, roll a volume back
     #[command(
         subcommand,
         visible_alias = "snap",
-        after_help = format!(
-            "Example:\n  spline snapshot create vm1@monday\n\n{}",
-            crate::ui::exit_status::HELP
-        )
+        after_help = help_with_example("spline snapshot create vm1@monday")
     )]
     Snapshot(crate::commands::snapshot::SnapshotCommand),
     /// Commands on clones.
@@ -78,19 +67,13 @@ pub(crate) enum Command {
     Clones(crate::commands::clone::CloneCommand),
     /// Copy into a clone what it still reads from its parent or backup, also while it is in use.
     /// Needs a worker
-    #[command(after_help = format!("Example:\n  spline flatten vm2\n\n{}", crate::ui::exit_status::HELP))]
+    #[command(after_help = help_with_example("spline flatten vm2"))]
     Flatten(crate::commands::task::Flatten),
     /// Back volumes up to S3 or a directory, and restore them. Needs a worker
-    #[command(
-        subcommand,
-        after_help = format!("Example:\n  spline backup create vm1\n\n{}", crate::ui::exit_status::HELP)
-    )]
+    #[command(subcommand, after_help = help_with_example("spline backup create vm1"))]
     Backup(crate::commands::backup::VolumeBackupCommand),
     /// List, wait for and cancel what the workers do
-    #[command(
-        subcommand,
-        after_help = format!("Example:\n  spline task ls\n\n{}", crate::ui::exit_status::HELP)
-    )]
+    #[command(subcommand, after_help = help_with_example("spline task ls"))]
     Task(crate::commands::task::TaskCommand),
     /// Serve volumes to NBD clients
     #[command(
@@ -99,25 +82,13 @@ pub(crate) enum Command {
     )]
     Nbd(NbdCommand),
     /// Serve volumes over NVMe/TCP, to hosts that have nothing of Spline installed
-    #[command(
-        subcommand,
-        after_help = format!(
-            "Example:\n  spline nvme export disk0\n\n{}",
-            crate::ui::exit_status::HELP
-        )
-    )]
+    #[command(subcommand, after_help = help_with_example("spline nvme export disk0"))]
     Nvme(crate::commands::nvme::NvmeCommand),
     /// Serve volumes to virtual machines, as vhost-user-blk disks
     #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
     Vhost(VhostCommand),
     /// Start, stop and take over the exports of guests; for programs that run and migrate them
-    #[command(
-        subcommand,
-        after_help = format!(
-            "Example:\n  spline export start disk0 --migrate\n\n{}",
-            crate::ui::exit_status::HELP
-        )
-    )]
+    #[command(subcommand, after_help = help_with_example("spline export start disk0 --migrate"))]
     Export(crate::commands::export::ExportCommand),
     /// What libvirt runs to give its domains their disks
     #[command(
@@ -151,19 +122,10 @@ pub(crate) enum Command {
                             trash       what deleted volumes hold")]
     Df,
     /// Create, list, change and remove pools, each of which has the disks of one class
-    #[command(
-        subcommand,
-        after_help = format!(
-            "Example:\n  spline pool create fast --class nvme\n\n{}",
-            crate::ui::exit_status::HELP
-        )
-    )]
+    #[command(subcommand, after_help = help_with_example("spline pool create fast --class nvme"))]
     Pool(crate::commands::pool::PoolCommand),
     /// Add, list, rotate and remove the wrapping keys of encrypted volumes
-    #[command(
-        subcommand,
-        after_help = format!("Example:\n  spline key add main\n\n{}", crate::ui::exit_status::HELP)
-    )]
+    #[command(subcommand, after_help = help_with_example("spline key add main"))]
     Key(crate::commands::key::KeyCommand),
     /// Limit the size and the number of volumes whose names have a prefix
     #[command(subcommand, after_help = "Example:\n  spline quota set team-a/ --size 10T")]
@@ -218,13 +180,7 @@ pub(crate) enum Command {
                             spline console --url https://host1:6780 --valid 10min")]
     Console(crate::commands::console::Console),
     /// Add, list and remove the tokens of the HTTP API
-    #[command(
-        subcommand,
-        after_help = format!(
-            "Example:\n  spline token add grafana --role viewer\n\n{}",
-            crate::ui::exit_status::HELP
-        )
-    )]
+    #[command(subcommand, after_help = help_with_example("spline token add grafana --role viewer"))]
     Token(crate::commands::token::TokenCommand),
     /// Show who has done what, when, from where, and with what outcome
     #[command(after_help = "Examples:\n  \

@@ -36,8 +36,15 @@ pub(crate) mod trash;
 pub(crate) mod vhost;
 pub(crate) mod volume;
 
+use futures_util::future::LocalBoxFuture;
+
 /// Runs a short command, for which one thread is enough.
 pub(crate) fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    run_to_end(Box::pin(command))
+}
+
+/// Not generic, so that tokio's code is compiled once for all commands.
+fn run_to_end(command: LocalBoxFuture<'_, anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(command);
     // Does not wait for a name that is still being resolved.

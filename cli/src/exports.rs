@@ -60,17 +60,18 @@ impl RemovedExport {
     }
 }
 
-/// Makes the export of a snapshot read-only, which it need not be told.
+/// Makes the export of a snapshot read-only, which it need not be told. A reader needs no turn, so
+/// it ignores `migrate`.
 pub(crate) fn as_served(args: flags::Export) -> flags::Export {
     match crate::flags::value::snapshot(&args.volume) {
-        Ok(_) => flags::Export { read_only: true, shared: false, ..args },
-        Err(_) => args,
+        Ok(_) => flags::Export { read_only: true, shared: false, migrate: false, ..args },
+        Err(_) => flags::Export { migrate: args.migrate && !args.read_only, ..args },
     }
 }
 
 /// The directory of the sockets, logs and status files.
 fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
-    Ok(spline_export::status::dir(&std::path::absolute(&args.runtime_dir)?))
+    Ok(spline_export::status::dir(&std::path::absolute(&args.host.dir.runtime_dir)?))
 }
 
 /// The volume's export, which may have died with its nebd. A new one must then use the same
@@ -79,11 +80,10 @@ fn dir(args: &flags::Export) -> anyhow::Result<PathBuf> {
 /// # Errors
 /// As [`serving`].
 pub(crate) fn known(kind: Kind, args: &flags::Export) -> anyhow::Result<Option<ExportStatus>> {
-    if let Some(found) = serving(kind, &args.volume, &args.runtime_dir, SERVE_LIMIT)? {
+    if let Some(found) = serving(kind, &args.volume, &args.host.dir.runtime_dir, SERVE_LIMIT)? {
         return Ok(Some(found));
     }
-    let mut exports = status::read_all(&args.runtime_dir, kind)?.into_iter();
-    Ok(exports.find(|export| export.volume == args.volume))
+    status_of(kind, &args.volume, &args.host.dir.runtime_dir)
 }
 
 /// The default address of a volume's NBD export: that of its current or last export, or else a
@@ -97,42 +97,30 @@ pub(crate) fn default_nbd(args: &flags::Export) -> anyhow::Result<NbdAddress> {
     there.map_or_else(|| default_socket(args, Kind::Nbd).map(NbdAddress::Unix), Ok)
 }
 
-/// As [`default_nbd`], for a vhost-user-blk device. `known` is its current or last export.
-///
-/// # Errors
-/// As there.
-pub(crate) fn default_vhost(
-    args: &flags::Export,
-    known: Option<&ExportStatus>,
-) -> anyhow::Result<PathBuf> {
-    let there = known.and_then(|export| export.sockets.first().map(PathBuf::from));
-    there.map_or_else(|| default_socket(args, Kind::Vhost), Ok)
-}
-
 pub(crate) fn default_socket(args: &flags::Export, kind: Kind) -> anyhow::Result<PathBuf> {
-    files::socket(&dir(args)?, kind, &args.volume, &status::read_every(&args.runtime_dir)?)
+    files::socket(&dir(args)?, kind, &args.volume, &status::read_every(&args.host.dir.runtime_dir)?)
 }
 
-/// The settings of an export's process. A reader needs no turn, so it ignores `migrate`.
+/// The settings of an export's process.
 ///
 /// # Errors
 /// If the working directory is unknown, or the status files can not be read.
-pub(crate) fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow::Result<NebdSpec> {
+pub(crate) fn spec(args: flags::Export, listen: Listen) -> anyhow::Result<NebdSpec> {
     let args = as_served(args);
     let dir = dir(&args)?;
     let kind = listen.kind();
     Ok(NebdSpec {
-        log: files::log(&dir, kind, &args.volume, &status::read_every(&args.runtime_dir)?),
+        log: files::log(&dir, kind, &args.volume, &status::read_every(&args.host.dir.runtime_dir)?),
         volume: args.volume,
-        gateway: std::path::absolute(args.gateway)?,
+        gateway: std::path::absolute(args.host.gateway)?,
         listen,
         read_only: args.read_only,
         shared: args.shared,
         force: args.force,
-        migrate: migrate && !args.read_only,
+        migrate: args.migrate,
         user: args.user,
         metrics: args.metrics_listen,
-        runtime_dir: std::path::absolute(args.runtime_dir)?,
+        runtime_dir: std::path::absolute(args.host.dir.runtime_dir)?,
     })
 }
 
@@ -145,19 +133,9 @@ pub(crate) fn spec(args: flags::Export, listen: Listen, migrate: bool) -> anyhow
 pub(crate) fn start(
     args: flags::Export,
     listen: Listen,
-    migrate: bool,
-) -> anyhow::Result<(NebdSpec, ExportStatus)> {
-    start_within(spec(args, listen, migrate)?, Exposure::ThisHost)
-}
-
-/// As [`start`], for an export that other hosts may be allowed to reach.
-///
-/// # Errors
-/// As there.
-pub(crate) fn start_within(
-    spec: NebdSpec,
     reach: Exposure,
 ) -> anyhow::Result<(NebdSpec, ExportStatus)> {
+    let spec = spec(args, listen)?;
     let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
         Some(found) => same(found, &spec)?,
         None => start_anew(&spec, reach)?,
@@ -345,8 +323,7 @@ pub(crate) fn status_of(
 /// # Errors
 /// If there is none, or the status files can not be read.
 pub(crate) fn find(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<ExportStatus> {
-    let found =
-        status::read_all(runtime_dir, kind)?.into_iter().find(|export| export.volume == volume);
+    let found = status_of(kind, volume, runtime_dir)?;
     ensure!(
         found.is_some() || !status::is_starting(runtime_dir, kind, volume),
         "export is just starting, try again once it serves: volume={volume}"

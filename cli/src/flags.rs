@@ -93,28 +93,15 @@ pub(crate) struct Export {
     /// which nbd ls and vhost ls show
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// Link socket of this host's gateway
-    #[arg(
-        long,
-        env = "SPLINE_GATEWAY",
-        default_value = GATEWAY_SOCKET,
-        value_name = "PATH",
-        value_parser = path::parser()
-    )]
-    pub(crate) gateway: PathBuf,
-    /// Directory of the status files
-    #[arg(
-        long,
-        env = "SPLINE_RUNTIME_DIR",
-        default_value = RUNTIME_DIR,
-        value_name = "DIR",
-        value_parser = path::parser()
-    )]
-    pub(crate) runtime_dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) host: Host,
+    /// Wait for the volume.
+    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
+    pub(crate) migrate: bool,
 }
 
 /// Where the exports of a host are.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct RuntimeDir {
     /// Directory of the status files
     #[arg(
@@ -128,7 +115,7 @@ pub(crate) struct RuntimeDir {
 }
 
 /// Where the exports of a host are, and their gateway.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Host {
     /// Link socket of this host's gateway
     #[arg(
@@ -154,8 +141,8 @@ impl Host {
             force: false,
             user: None,
             metrics_listen: None,
-            gateway: self.gateway.clone(),
-            runtime_dir: self.dir.runtime_dir.clone(),
+            host: self.clone(),
+            migrate: false,
         }
     }
 }

@@ -22,6 +22,7 @@ mod ui;
 mod volume_names;
 
 use crate::commands::block_on;
+use crate::mds_connection::Caller;
 use clap::CommandFactory;
 use spline_process::version::Build;
 use spline_process::{VERSION, environment};
@@ -106,13 +107,13 @@ fn refuse(error: &clap::Error, json: bool) -> ExitCode {
 }
 
 fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
-    let mds = || mds_addresses::prepare(&cli.global);
+    let caller = || Caller::new(&cli.global, output);
     if let Some(volume) = exported(&cli.command) {
         transfer::warn_unless_raw(volume, output);
     }
     match cli.command {
-        args::Command::Host(command) => block_on(commands::host::run(command, &mds()?, output)),
-        args::Command::Audit(args) => block_on(commands::audit::run(args, &mds()?, output)),
+        args::Command::Host(command) => block_on(commands::host::run(command, &caller()?)),
+        args::Command::Audit(args) => block_on(commands::audit::run(args, &caller()?)),
         args::Command::Init(args) => block_on(commands::init::run(args, &cli.global, output)),
         args::Command::Disk(command) => block_on(commands::disk::run(command, &cli.global, output)),
         args::Command::Doctor(args) => block_on(commands::doctor::run(args, &cli.global, output)),
@@ -120,41 +121,36 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
             block_on(commands::join::run(args, &cli.global.trust_dir, output))
         }
         args::Command::Authority(command) => {
-            block_on(commands::authority::run(command, &mds()?, output))
+            block_on(commands::authority::run(command, &caller()?))
         }
-        args::Command::Volume(command) => block_on(commands::volume::run(command, &mds()?, output)),
+        args::Command::Volume(command) => block_on(commands::volume::run(command, &caller()?)),
         args::Command::Fs(command) => block_on(commands::fs::run(command, &cli.global, output)),
-        args::Command::Trash(command) => block_on(commands::trash::run(command, &mds()?, output)),
-        args::Command::Pool(command) => block_on(commands::pool::run(command, &mds()?, output)),
-        args::Command::Key(command) => block_on(commands::key::run(command, &mds()?, output)),
-        args::Command::Tenant(command) => block_on(commands::tenant::run(command, &mds()?, output)),
-        args::Command::Site(command) => block_on(commands::site::run(command, &mds()?, output)),
-        args::Command::Mirror(command) => block_on(commands::mirror::run(command, &mds()?, output)),
-        args::Command::Quota(command) => block_on(commands::quota::run(command, &mds()?, output)),
-        args::Command::Token(command) => block_on(commands::token::run(command, &mds()?, output)),
-        args::Command::Console(args) => block_on(commands::console::run(args, &mds()?, output)),
-        args::Command::Df => block_on(commands::df::run(&mds()?, output)),
-        args::Command::Snapshot(command) => {
-            block_on(commands::snapshot::run(command, &mds()?, output))
-        }
-        args::Command::Clones(command) => block_on(commands::clone::run(command, &mds()?, output)),
-        args::Command::Flatten(args) => block_on(commands::task::flatten(args, &mds()?, output)),
-        args::Command::Backup(command) => block_on(commands::backup::run(command, &mds()?, output)),
-        args::Command::Task(command) => block_on(commands::task::run(command, &mds()?, output)),
-        args::Command::Cluster(command) => {
-            block_on(commands::cluster::run(command, &mds()?, output))
-        }
+        args::Command::Trash(command) => block_on(commands::trash::run(command, &caller()?)),
+        args::Command::Pool(command) => block_on(commands::pool::run(command, &caller()?)),
+        args::Command::Key(command) => block_on(commands::key::run(command, &caller()?)),
+        args::Command::Tenant(command) => block_on(commands::tenant::run(command, &caller()?)),
+        args::Command::Site(command) => block_on(commands::site::run(command, &caller()?)),
+        args::Command::Mirror(command) => block_on(commands::mirror::run(command, &caller()?)),
+        args::Command::Quota(command) => block_on(commands::quota::run(command, &caller()?)),
+        args::Command::Token(command) => block_on(commands::token::run(command, &caller()?)),
+        args::Command::Console(args) => block_on(commands::console::run(args, &caller()?)),
+        args::Command::Df => block_on(commands::df::run(&caller()?)),
+        args::Command::Snapshot(command) => block_on(commands::snapshot::run(command, &caller()?)),
+        args::Command::Clones(command) => block_on(commands::clone::run(command, &caller()?)),
+        args::Command::Flatten(args) => block_on(commands::task::flatten(args, &caller()?)),
+        args::Command::Backup(command) => block_on(commands::backup::run(command, &caller()?)),
+        args::Command::Task(command) => block_on(commands::task::run(command, &caller()?)),
+        args::Command::Cluster(command) => block_on(commands::cluster::run(command, &caller()?)),
         args::Command::Status { wait, copysets } => block_on(commands::cluster::run(
             commands::cluster::ClusterCommand::Status { wait, copysets },
-            &mds()?,
-            output,
+            &caller()?,
         ))
         .map_err(|it| mds_addresses::advise_setup(it, &cli.global.mds, &cli.global.trust_dir)),
-        args::Command::Mds(command) => block_on(commands::mds::run(command, &mds()?, output)),
+        args::Command::Mds(command) => block_on(commands::mds::run(command, &caller()?)),
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
-        args::Command::Top(args) => block_on(commands::top::run(args, &mds()?, output)),
+        args::Command::Top(args) => block_on(commands::top::run(args, &caller()?)),
         args::Command::Nbd(command) => commands::nbd::run(command, output),
-        args::Command::Nvme(command) => block_on(commands::nvme::run(command, &mds()?, output)),
+        args::Command::Nvme(command) => block_on(commands::nvme::run(command, &caller()?)),
         args::Command::Vhost(command) => commands::vhost::run(command, output),
         args::Command::Export(command) => commands::export::run(command, output),
         args::Command::Libvirt(command) => commands::libvirt::run(command, output),
@@ -175,18 +171,16 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
 /// while another host writes it.
 fn exported(command: &args::Command) -> Option<&str> {
     use args::Command::{Export, Nbd, Vhost};
+    use commands::nbd::{NbdCommand, NbdExportFlags};
+    use commands::vhost::{VhostCommand, VhostExportFlags};
     match command {
-        Nbd(commands::nbd::NbdCommand::Export(commands::nbd::NbdExportFlags {
-            export,
-            migrate: false,
-            ..
-        }))
-        | Nbd(commands::nbd::NbdCommand::Map(commands::nbd::MapFlags { export, .. }))
-        | Vhost(commands::vhost::VhostCommand::Export(commands::vhost::VhostExportFlags {
-            export,
-            migrate: false,
-            ..
-        })) => Some(&export.volume),
+        Nbd(NbdCommand::Map { export, .. }) => Some(&export.volume),
+        Nbd(NbdCommand::Export(NbdExportFlags { export, .. }))
+        | Vhost(VhostCommand::Export(VhostExportFlags { export, .. }))
+            if !export.migrate =>
+        {
+            Some(&export.volume)
+        }
         Export(commands::export::ExportCommand::Start(start)) if !start.migrate => {
             Some(&start.volume)
         }

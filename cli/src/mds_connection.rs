@@ -35,14 +35,28 @@ pub(crate) async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
     MdsClient::connect(addresses, crate::mds_addresses::relay().as_deref()).await
 }
 
-/// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they
-/// differ, changes are refused and a warning is printed.
-pub(crate) async fn connect(addresses: &[String], output: Output) -> Result<MdsClient> {
-    let (client, cluster) = tokio::join!(connect_to_any(addresses), cluster_of_gateway());
-    let client = client.and_then(with_token);
-    let Some(cluster) = cluster else { return client };
-    Ok(client?
-        .expecting(cluster, move |other| WARNED.call_once(|| output.warn(&other.to_string()))))
+/// A command that calls the metadata servers: where they are, and how it prints.
+pub(crate) struct Caller {
+    /// In the order in which to try them.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) output: Output,
+}
+
+impl Caller {
+    /// Chooses the addresses, and loads this host's key.
+    pub(crate) fn new(global: &Global, output: Output) -> anyhow::Result<Self> {
+        Ok(Self { addresses: crate::mds_addresses::prepare(global)?, output })
+    }
+
+    /// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they
+    /// differ, changes are refused and a warning is printed.
+    pub(crate) async fn connect(&self) -> Result<MdsClient> {
+        let (client, cluster) = tokio::join!(connect_to_any(&self.addresses), cluster_of_gateway());
+        let (client, output) = (client.and_then(with_token), self.output);
+        let Some(cluster) = cluster else { return client };
+        Ok(client?
+            .expecting(cluster, move |other| WARNED.call_once(|| output.warn(&other.to_string()))))
+    }
 }
 
 /// Gives the calls the rights of the token in [`TOKEN_VARIABLE`], if that is set.
@@ -56,9 +70,15 @@ fn with_token(client: MdsClient) -> Result<MdsClient> {
     Ok(client.with_token(token))
 }
 
-/// As [`connect`], for a command that needs the cluster only after other work.
+/// As [`Caller::connect`], for a command that needs the cluster only after other work.
 pub(crate) async fn connect_as(global: &Global, output: Output) -> anyhow::Result<MdsClient> {
-    Ok(connect(&crate::mds_addresses::prepare(global)?, output).await?)
+    Ok(Caller::new(global, output)?.connect().await?)
+}
+
+/// Whether this host has the role `tenant` or `mount`. It may then not see the cluster's status,
+/// and is told of no file servers.
+pub(crate) fn is_confined() -> bool {
+    spline_trust::current().host().is_some_and(|host| host.prefix().is_some())
 }
 
 /// Lets this process connect to chunkservers and file servers, or says why it may not.

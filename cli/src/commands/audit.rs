@@ -2,8 +2,8 @@
 //!
 //! Called by `main`. Must not know generated types or which actions there are.
 
-use crate::mds_connection;
-use crate::ui::output::{Output, table, utc};
+use crate::mds_connection::Caller;
+use crate::ui::output::{table, utc};
 use spline_admin::audit::AuditEntry;
 use spline_admin::audit::AuditFilter;
 
@@ -69,9 +69,9 @@ impl From<FilterFlags> for AuditFilter {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub(crate) async fn run(args: Audit, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Audit, caller: &Caller) -> anyhow::Result<()> {
     let count = if args.all { u32::MAX } else { args.last };
-    let client = mds_connection::connect(mds, output).await?;
+    let (client, output) = (caller.connect().await?, caller.output);
     let mut entries = client.audit(args.filter.into(), count.saturating_add(1)).await?;
     let has_older = entries.len() > count as usize;
     entries.truncate(count as usize);

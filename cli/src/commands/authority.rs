@@ -4,8 +4,8 @@
 
 use crate::commands::host::until_done;
 use crate::flags::value;
-use crate::mds_connection;
-use crate::ui::output::{Output, list, pairs, utc};
+use crate::mds_connection::Caller;
+use crate::ui::output::{list, pairs, utc};
 use anyhow::ensure;
 use spline_admin::hosts::Authority;
 use spline_admin::states::ReplacementPhase;
@@ -31,12 +31,8 @@ pub(crate) enum AuthorityCommand {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub(crate) async fn run(
-    command: AuthorityCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: AuthorityCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     let authority = match command {
         AuthorityCommand::Show => client.authority().await?,
         AuthorityCommand::Replace { wait: None } => client.replace_authority().await?,

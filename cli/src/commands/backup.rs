@@ -11,9 +11,9 @@ mod store;
 
 use crate::commands::schedule;
 use crate::commands::task::{self, WaitFlags};
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::confirmation;
-use crate::ui::output::{Output, WrongUsage};
+use crate::ui::output::Output;
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
@@ -169,12 +169,8 @@ fn percent(text: &str) -> Result<u32, &'static str> {
 ///
 /// # Errors
 /// What the metadata server or the store says, or what has become of the task.
-pub(crate) async fn run(
-    command: VolumeBackupCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = &mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: VolumeBackupCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (&caller.connect().await?, caller.output);
     match command {
         VolumeBackupCommand::Create(args) => create(client, args, output).await,
         VolumeBackupCommand::Ls(args) => list::run(client, args, output).await,
@@ -221,12 +217,7 @@ async fn remove(
     let what =
         pin.as_ref().map(|pin| format!("pin {pin} of ")).unwrap_or_default() + "backup " + &id;
     if !yes {
-        ensure!(
-            confirmation::can_ask(),
-            WrongUsage(format!(
-                "can not ask for confirmation without a terminal, add --yes to delete {what}"
-            ))
-        );
+        confirmation::ensure_can_ask(&format!("add --yes to delete {what}"))?;
         ensure!(
             confirmation::confirmed(&format!("delete {what}?"))?,
             "not confirmed, nothing has changed"

@@ -5,9 +5,9 @@
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::size::NewSize;
 use crate::flags::value;
-use crate::mds_connection;
-use crate::ui::exit_status::{self, Refusal};
-use crate::ui::output::{Output, WrongUsage};
+use crate::mds_connection::Caller;
+use crate::ui::exit_status::{Refusal, help_with_example};
+use crate::ui::output::WrongUsage;
 use spline_admin::MdsClient;
 use spline_types::{ByteSize, VolumeName};
 
@@ -16,12 +16,7 @@ use spline_types::{ByteSize, VolumeName};
 pub(crate) enum CloneCommand {
     /// Create a volume with the content of a snapshot or of another volume. It is usable at once,
     /// and takes space only for what is written to it
-    #[command(
-        after_help = format!(
-            "Example:\n  spline clone debian@golden vm2 --size 40G\n\n{}",
-            exit_status::HELP
-        )
-    )]
+    #[command(after_help = help_with_example("spline clone debian@golden vm2 --size 40G"))]
     Clone {
         /// VOLUME@SNAPSHOT, or a volume as it is now
         source: VolumeName,
@@ -50,12 +45,8 @@ pub(crate) enum CloneCommand {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: CloneCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: CloneCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         CloneCommand::Clone { size: Some(NewSize::Total(ByteSize(0))), .. } => Err(WrongUsage(
             "a clone can not be smaller than its source, leave --size out: size=0".into(),

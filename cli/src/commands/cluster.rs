@@ -9,8 +9,7 @@ mod scrub;
 mod settings;
 mod status;
 
-use crate::mds_connection;
-use crate::ui::output::Output;
+use crate::mds_connection::Caller;
 use clap::Subcommand;
 
 /// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not
@@ -27,32 +26,28 @@ pub(crate) struct NotServing;
 /// # Errors
 /// The metadata server's error, or that it does not answer. [`NotServing`] if the status was
 /// printed and nothing needs to be added.
-pub(crate) async fn run(
-    command: ClusterCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(command: ClusterCommand, caller: &Caller) -> anyhow::Result<()> {
     match command {
-        ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, mds, output).await,
-        ClusterCommand::Disks(command) => disks::run(command, mds, output).await,
-        ClusterCommand::Access(command) => close_open::run(command, mds, output).await,
-        ClusterCommand::Salvage(flags) => salvage::run(&flags, mds, output).await,
-        ClusterCommand::Scrub(args) => scrub::run(&args, mds, output).await,
-        ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, mds, output).await,
-        ClusterCommand::Upgrade { force } => upgrade(force, mds, output).await,
+        ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, caller).await,
+        ClusterCommand::Disks(command) => disks::run(command, caller).await,
+        ClusterCommand::Access(command) => close_open::run(command, caller).await,
+        ClusterCommand::Salvage(flags) => salvage::run(&flags, caller).await,
+        ClusterCommand::Scrub(args) => scrub::run(&args, caller).await,
+        ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, caller).await,
+        ClusterCommand::Upgrade { force } => upgrade(force, caller).await,
     }
 }
 
-async fn lose(id: u32, force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let copysets = mds_connection::connect(mds, output).await?.lose_chunkserver(id, force).await?;
+async fn lose(id: u32, force: bool, caller: &Caller) -> anyhow::Result<()> {
+    let copysets = caller.connect().await?.lose_chunkserver(id, force).await?;
     let answer = serde_json::json!({ "lost": id, "copysets": copysets });
-    output.print(&answer, |_| {
+    caller.output.print(&answer, |_| {
         format!("chunkserver {id} is given up; copysets that lack a replica now: {copysets}\n")
     })
 }
 
-async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let (from, level) = mds_connection::connect(mds, output).await?.upgrade_cluster(force).await?;
+async fn upgrade(force: bool, caller: &Caller) -> anyhow::Result<()> {
+    let (from, level) = caller.connect().await?.upgrade_cluster(force).await?;
     let text = if from == level {
         format!(
             "the cluster has level {level} already, the newest that its metadata server knows\n"
@@ -63,7 +58,7 @@ async fn upgrade(force: bool, mds: &[String], output: Output) -> anyhow::Result<
              now on\n"
         )
     };
-    output.print(&serde_json::json!({ "from": from, "level": level }), |_| text)
+    caller.output.print(&serde_json::json!({ "from": from, "level": level }), |_| text)
 }
 
 /// Commands on the cluster.

@@ -1,7 +1,7 @@
 //! `spline console`
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::setup::services;
 use crate::ui::output::Output;
 use anyhow::Context;
@@ -52,9 +52,10 @@ pub(crate) async fn link(client: &MdsClient, base: &str, seconds: u32) -> anyhow
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(args: Console, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Console, caller: &Caller) -> anyhow::Result<()> {
+    let output = caller.output;
     let base = args.url.map_or_else(|| of_this_host(output), Ok)?;
-    let link = link(&mds_connection::connect(mds, output).await?, &base, args.valid).await?;
+    let link = link(&caller.connect().await?, &base, args.valid).await?;
 
     if !output.json {
         eprintln!("This link logs in as {}. It works once, within {} s:", link.role, args.valid);

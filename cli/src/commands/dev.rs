@@ -21,7 +21,7 @@ use crate::ui::output::Output;
 use anyhow::Context;
 use clap::Args;
 use directory::DevDir;
-use exports::Exports;
+use exports::WatchedExport;
 use servers::Servers;
 use spline_admin::volumes::VolumeSpec;
 use spline_keys::KeyDir;
@@ -99,7 +99,7 @@ fn serve(
         log: dir.nebd_log(name),
     };
 
-    let exports = Exports::start(vec![spec.clone()], START_LIMIT)?;
+    let export = WatchedExport::start(spec.clone(), START_LIMIT)?;
     let outcome = if args.check {
         read_back_check::run(dir, &spec, &address, left, output)
     } else {
@@ -108,21 +108,13 @@ fn serve(
             .block_on(ready_file_system(dir))
             .inspect_err(|error| tracing::warn!(%error, "no file system is offered"))
             .ok();
-        output.print(
-            &instructions::facts(
-                dir,
-                servers,
-                &spec,
-                next_volume,
-                console,
-                file_system,
-                began.elapsed(),
-            ),
-            instructions::human,
-        )?;
+        let took = began.elapsed();
+        let facts =
+            instructions::facts(dir, servers, &spec, next_volume, console, file_system, took);
+        output.print(&facts, instructions::human)?;
         runtime.block_on(until_stopped(stop, servers))
     };
-    exports.stop();
+    export.stop();
     outcome
 }
 

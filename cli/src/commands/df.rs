@@ -1,7 +1,7 @@
 //! `spline df`
 
-use crate::mds_connection;
-use crate::ui::output::{Output, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::table;
 use spline_admin::pools::Pool;
 use spline_types::ByteSize;
 
@@ -9,9 +9,9 @@ use spline_types::ByteSize;
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(mds: &[String], output: Output) -> anyhow::Result<()> {
-    let pools = mds_connection::connect(mds, output).await?.pools().await?;
-    output.print(&pools, |pools| describe(pools))
+pub(crate) async fn run(caller: &Caller) -> anyhow::Result<()> {
+    let pools = caller.connect().await?.pools().await?;
+    caller.output.print(&pools, |pools| describe(pools))
 }
 
 fn describe(pools: &[Pool]) -> String {

@@ -9,7 +9,7 @@ use crate::exports::{client_count, guest_export, takeover};
 use crate::flags;
 use crate::flags::value;
 use crate::flags::{GatewayAddress, Host, RuntimeDir};
-use crate::ui::exit_status::HELP;
+use crate::ui::exit_status::{HELP, help_with_example};
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub(crate) enum ExportCommand {
                                     {HELP}"))]
     Start(Start),
     /// Make sure that a volume is not exported. Refused while a client is connected
-    #[command(after_help = format!("Example:\n  spline export stop disk0\n\n{HELP}"))]
+    #[command(after_help = help_with_example("spline export stop disk0"))]
     Stop {
         /// The volume
         #[arg(value_parser = value::exported)]
@@ -43,7 +43,7 @@ pub(crate) enum ExportCommand {
     },
     /// Give a volume to the export that waits for it. The source of the migration can not write
     /// afterwards, so do this only when the guest runs on this host
-    #[command(after_help = format!("Example:\n  spline export take-over disk0\n\n{HELP}"))]
+    #[command(after_help = help_with_example("spline export take-over disk0"))]
     TakeOver {
         /// The volume
         #[arg(value_parser = value::exported)]
@@ -162,7 +162,7 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
 
 fn start(args: Start) -> anyhow::Result<StartReport> {
     let Start { volume, read_only, migrate, at_boot, socket, vhost, queues, serial, host } = args;
-    let export = host.export(&volume, read_only);
+    let export = flags::Export { migrate, ..host.export(&volume, read_only) };
     let socket = match socket {
         Some(path) => std::path::absolute(path)?,
         None => {
@@ -174,7 +174,7 @@ fn start(args: Start) -> anyhow::Result<StartReport> {
     } else {
         Listen::Nbd(NbdAddress::Unix(socket.clone()))
     };
-    let spec = crate::exports::spec(export, listen, migrate)?;
+    let spec = crate::exports::spec(export, listen)?;
     let running = if at_boot {
         guest_export::start_at_boot(&spec)
     } else {

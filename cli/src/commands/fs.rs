@@ -16,7 +16,7 @@ use crate::flags::attributes::AttributeFlags;
 use crate::flags::{Global, KeyDirFlag, value};
 use crate::mds_connection;
 use crate::transfer::Cluster;
-use crate::ui::exit_status;
+use crate::ui::exit_status::help_with_example;
 use crate::ui::output::{Output, counted};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
@@ -80,7 +80,7 @@ pub(crate) enum FsCommand {
                             spline fs virtiofs /mnt/shared/web --tag web --xml")]
     Virtiofs(virtiofs::VirtiofsFlags),
     /// Take the locks and open files from the mounts of a host that is down
-    #[command(after_help = format!("Example:\n  spline fs evict shared host3\n\n{}", exit_status::HELP))]
+    #[command(after_help = help_with_example("spline fs evict shared host3"))]
     Evict {
         /// The file system
         #[arg(value_parser = value::volume)]

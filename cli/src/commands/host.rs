@@ -7,7 +7,7 @@ mod loss;
 
 use crate::commands::cluster::close_open;
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::setup::steps::DryRun;
 use crate::ui::output::{Output, WrongUsage, ago, list, table, unix_ms};
 use crate::ui::wait::Wait;
@@ -130,12 +130,8 @@ pub(crate) enum HostCommand {
 ///
 /// # Errors
 /// The metadata server's error, or that it does not answer.
-pub(crate) async fn run(
-    command: HostCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: HostCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         HostCommand::Add { names, roles, tenant: Some(tenant), start, .. } => {
             ensure!(roles.is_empty() || (roles == [MOUNT] && !start), WrongUsage(

@@ -3,9 +3,9 @@
 //! Secrets stay in this process: the metadata server gets public keys and wrapped ones.
 
 use crate::flags::KeyDirFlag;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{Output, counted, table};
+use crate::ui::output::{counted, table};
 use anyhow::Context;
 use serde_json::json;
 use spline_admin::MdsClient;
@@ -55,8 +55,8 @@ pub(crate) enum KeyCommand {
 ///
 /// # Errors
 /// What the metadata server says, or why a key can not be read.
-pub(crate) async fn run(command: KeyCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: KeyCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         KeyCommand::Ls => output.print(&client.keys().await?, |keys| list(keys)),
         KeyCommand::Add { name, force, dir } => {

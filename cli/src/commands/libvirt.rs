@@ -16,7 +16,7 @@ mod migration_watch;
 use crate::exports::nebd::{files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::value::{is_of_cluster, snapshot};
-use crate::flags::{GatewayAddress, Host, RuntimeDir};
+use crate::flags::{Export, GatewayAddress, Host, RuntimeDir};
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;
@@ -143,11 +143,8 @@ impl Hook {
             );
         }
         for disk in disks {
-            let spec = exports::spec(
-                self.host.export(&disk.volume, disk.read_only),
-                disk.listen(),
-                is_incoming,
-            )?;
+            let export = self.host.export(&disk.volume, disk.read_only);
+            let spec = exports::spec(Export { migrate: is_incoming, ..export }, disk.listen())?;
             guest_export::start(&spec, guest_export::Guest::New)?;
         }
         Ok(())

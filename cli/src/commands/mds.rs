@@ -5,7 +5,7 @@
 mod backup_and_loss;
 
 use crate::commands::cluster::NotServing;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::output::{Output, ago, table};
 use crate::ui::wait::Wait;
 use anyhow::ensure;
@@ -23,8 +23,8 @@ const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
 /// # Errors
 /// The server's error, or that none answers. [`NotServing`] if the status was printed and shows no
 /// leader.
-pub(crate) async fn run(command: MdsCommand, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: MdsCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         MdsCommand::Status => status(&client, output).await,
         MdsCommand::Backup(command) => {

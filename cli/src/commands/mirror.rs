@@ -3,7 +3,7 @@
 mod waits;
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::output::{Output, ago, counted, table};
 use crate::ui::progress::ProgressFlags;
 use anyhow::{Context, ensure};
@@ -104,12 +104,8 @@ pub(crate) struct Named {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: MirrorCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = &mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: MirrorCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (&caller.connect().await?, caller.output);
     let shown = |reply: MirrorReply| {
         reply.warnings.iter().for_each(|warning| output.warn(warning));
         reply.mirror.context("the mirror was removed meanwhile")
@@ -150,8 +146,7 @@ pub(crate) async fn run(
 async fn remove(client: &MdsClient, name: &str, output: Output) -> anyhow::Result<()> {
     let MirrorReply { changed: existed, warnings, .. } = client.remove_mirror(name).await?;
     warnings.iter().for_each(|warning| output.warn(warning));
-    let text = if existed { "is removed" } else { "does not exist" };
-    output.print(&json!({ "name": name, "existed": existed }), |_| format!("mirror {name} {text}"))
+    output.removal("mirror", name, existed)
 }
 
 fn report_verification(mirror: &Mirror, output: Output) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use crate::exports;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Exposure, Listen};
-use crate::flags::{Export, MIGRATE, RuntimeDir};
+use crate::flags::{Export, RuntimeDir};
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -65,8 +65,8 @@ pub(crate) fn run(command: NbdCommand, output: Output) -> anyhow::Result<()> {
             &exports::remove(Kind::Nbd, &volume, &dir.runtime_dir)?,
             exports::RemovedExport::line,
         ),
-        NbdCommand::Map(MapFlags { export, migrate, device }) => {
-            output.print(&map::map(export, device, migrate)?, |mapped| mapped.device.clone())
+        NbdCommand::Map { export, device } => {
+            output.print(&map::map(export, device)?, |mapped| mapped.device.clone())
         }
         NbdCommand::Unmap { target, force, dir } => {
             output.print(&map::unmap(&target, force, &dir.runtime_dir)?, map::UnmappedDevice::line)
@@ -107,8 +107,7 @@ fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
         (None, None) => exports::default_nbd(&args.export)?,
     };
     let reach = if args.allow_insecure { Exposure::Insecure } else { Exposure::ThisHost };
-    let spec = exports::spec(args.export, Listen::Nbd(listen), args.migrate)?;
-    let (spec, export) = exports::start_within(spec, reach)?;
+    let (spec, export) = exports::start(args.export, Listen::Nbd(listen), reach)?;
 
     for address in export.nbd_addresses() {
         if let NbdAddress::Tcp(address) = address
@@ -154,7 +153,12 @@ pub(crate) enum NbdCommand {
                             spline nbd map disk0\n  \
                             spline nbd map vm/web /dev/nbd3 --read-only\n  \
                             mount $(spline nbd map disk0) /mnt")]
-    Map(MapFlags),
+    Map {
+        #[command(flatten)]
+        export: Export,
+        /// The device (default: any that is free)
+        device: Option<Device>,
+    },
     /// Disconnect the block device of a volume. Refused while anybody uses it
     #[command(after_help = "Examples:\n  spline nbd unmap disk0\n  spline nbd unmap /dev/nbd3")]
     Unmap {
@@ -206,9 +210,6 @@ pub(crate) struct NbdExportFlags {
     /// What every export has.
     #[command(flatten)]
     pub(crate) export: Export,
-    /// Wait for the volume.
-    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
-    pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", conflicts_with = "tcp", value_parser = path::parser())]
     pub(crate) socket: Option<PathBuf>,
@@ -219,17 +220,4 @@ pub(crate) struct NbdExportFlags {
     /// TLS see docs/guides/nbd-tls.md
     #[arg(long)]
     pub(crate) allow_insecure: bool,
-}
-
-/// What to map, and to which device.
-#[derive(Args, Debug)]
-pub(crate) struct MapFlags {
-    /// What every export has.
-    #[command(flatten)]
-    pub(crate) export: Export,
-    /// Wait for the volume.
-    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
-    pub(crate) migrate: bool,
-    /// The device (default: any that is free)
-    pub(crate) device: Option<Device>,
 }

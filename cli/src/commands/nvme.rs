@@ -2,7 +2,7 @@
 //!
 //! These exports are stored in the cluster, so the commands work on any host.
 
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::output::{Output, pairs, table};
 use crate::ui::shell_quoting::quoted;
 use serde_json::json;
@@ -91,12 +91,8 @@ pub(crate) enum NvmeCommand {
 ///
 /// # Errors
 /// What the metadata server says.
-pub(crate) async fn run(
-    command: NvmeCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         NvmeCommand::Export { volume, portal, allow, from, force } => {
             let new = NewNvmeExport {

@@ -1,8 +1,8 @@
 //! `spline pool …`
 
 use crate::flags::replicas::warn_of_two;
-use crate::mds_connection;
-use crate::ui::output::{Output, WrongUsage, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::{WrongUsage, table};
 use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
@@ -84,19 +84,12 @@ pub(crate) enum PoolCommand {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: PoolCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: PoolCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     let pool = match command {
         PoolCommand::Ls => return output.print(&client.pools().await?, |pools| list(pools)),
         PoolCommand::Rm { name } => {
-            let existed = client.remove_pool(&name).await?;
-            let text = if existed { "is removed" } else { "does not exist" };
-            let json = serde_json::json!({ "name": name.as_str(), "existed": existed });
-            return output.print(&json, |_| format!("pool {name} {text}"));
+            return output.removal("pool", name.as_str(), client.remove_pool(&name).await?);
         }
         PoolCommand::Create { name, class, replicas } => {
             let pool = client.create_pool(&name, &class, replicas).await?;

@@ -1,8 +1,8 @@
 //! `spline quota …`
 
 use crate::flags::size;
-use crate::mds_connection;
-use crate::ui::output::{Output, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::table;
 use spline_admin::pools::{Quota, QuotaLimit};
 use spline_types::ByteSize;
 
@@ -57,12 +57,8 @@ fn count(text: &str) -> Result<Limit, &'static str> {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: QuotaCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: QuotaCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         QuotaCommand::Ls => output.print(&client.quotas().await?, |quotas| list(quotas)),
         QuotaCommand::Set { prefix, size, volumes } => {

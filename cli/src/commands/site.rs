@@ -1,11 +1,10 @@
 //! `spline site …`
 
 use crate::flags::size;
-use crate::mds_connection;
-use crate::ui::output::{Output, or_dash, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::{or_dash, table};
 use crate::ui::shell_quoting::quoted;
 use anyhow::ensure;
-use serde_json::json;
 use spline_admin::mirrors::{OwnSite, Site, SiteChanges};
 use spline_types::ByteSize;
 
@@ -89,12 +88,8 @@ impl Settings {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: SiteCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: SiteCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     let print = |site: Site| output.print(&site, |site| list(std::slice::from_ref(site)));
     match command {
         SiteCommand::Show => {
@@ -109,13 +104,7 @@ pub(crate) async fn run(
         SiteCommand::Set { name, addresses, fingerprint, settings } => {
             print(client.set_site(&name, &settings.with(addresses, fingerprint)).await?)
         }
-        SiteCommand::Rm { name } => {
-            let existed = client.remove_site(&name).await?;
-            let text = if existed { "is removed" } else { "does not exist" };
-            output.print(&json!({ "name": name, "existed": existed }), |_| {
-                format!("site {name} {text}")
-            })
-        }
+        SiteCommand::Rm { name } => output.removal("site", &name, client.remove_site(&name).await?),
     }
 }
 

@@ -6,13 +6,14 @@ mod diff;
 
 use crate::flags::attributes::{LabelFlags, SelectorFlags};
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
+use crate::ui::confirmation::ask;
+use crate::ui::exit_status;
 use crate::ui::output::{Output, ago, labels, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::wait;
-use crate::ui::{confirmation, exit_status};
 use crate::volume_names::{sibling, volume_of};
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use spline_admin::MdsClient;
 use spline_admin::snapshots::{Cut, DeletedSnapshot, Snapshot};
 use spline_admin::volumes::Volume;
@@ -138,12 +139,8 @@ pub(crate) struct RollBack {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: SnapshotCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: SnapshotCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         SnapshotCommand::Create { names, force, labels, .. } => {
             output.print(&client.cut(&names, force, &labels.labels).await?, created)
@@ -181,15 +178,6 @@ pub(crate) async fn run(
         }
         SnapshotCommand::Rollback(args) => roll_back(&client, args, output).await,
     }
-}
-
-/// Asks a person. Scripts are not asked, as with `rbd snap`.
-fn ask(yes: bool, question: &str) -> anyhow::Result<()> {
-    ensure!(
-        yes || !confirmation::can_ask() || confirmation::confirmed(question)?,
-        "not confirmed, nothing has changed"
-    );
-    Ok(())
 }
 
 async fn delete(client: &MdsClient, names: &[String], output: Output) -> anyhow::Result<()> {

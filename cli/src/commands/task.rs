@@ -4,7 +4,7 @@
 //! signal ends the wait, never the task: a lost ssh connection must not cost a backup.
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, ago, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
@@ -90,12 +90,8 @@ struct Report<'a> {
 ///
 /// # Errors
 /// What the metadata server says, or what has become of the task.
-pub(crate) async fn run(
-    command: TaskCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: TaskCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         TaskCommand::Ls { all } => {
             output.print(&client.tasks(all).await?, |found| list(found, unix_ms()))
@@ -122,10 +118,9 @@ pub(crate) async fn run(
 /// As [`run`].
 pub(crate) async fn flatten(
     Flatten { volume, waiting }: Flatten,
-    mds: &[String],
-    output: Output,
+    caller: &Caller,
 ) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+    let (client, output) = (caller.connect().await?, caller.output);
     let own = json!({ "volume": volume.as_str() });
     match client.flatten(&volume).await? {
         Some(task) => waiting.conclude(&client, task, own, output).await,

@@ -1,8 +1,8 @@
 //! `spline tenant …`
 
 use crate::flags::size;
-use crate::mds_connection;
-use crate::ui::output::{Output, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::{Output, or_dash, table};
 use serde_json::json;
 use spline_admin::tenants::{Tenant, TenantChanges, TenantList, TenantReply};
 use spline_keys::KeyName;
@@ -98,12 +98,8 @@ impl From<Settings> for TenantChanges {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: TenantCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: TenantCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         TenantCommand::Ls => output.print(&client.tenants().await?, describe),
         TenantCommand::Add { name, settings } => {
@@ -113,10 +109,7 @@ pub(crate) async fn run(
             print_change(client.set_tenant(name, &settings.into()).await?, output)
         }
         TenantCommand::Rm { name } => {
-            let existed = client.remove_tenant(name).await?;
-            let text = if existed { "is removed" } else { "does not exist" };
-            let json = json!({ "name": name.as_str(), "existed": existed });
-            output.print(&json, |_| format!("tenant {name} {text}"))
+            output.removal("tenant", name.as_str(), client.remove_tenant(name).await?)
         }
         TenantCommand::Gc { name } => {
             let size = client.collect_garbage(name).await?;
@@ -155,7 +148,6 @@ fn list(tenants: &[Tenant]) -> String {
     let bytes = |used, max: Option<u64>| {
         of(ByteSize(used).to_string(), max.map(|it| ByteSize(it).to_string()))
     };
-    let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
 
     let row = |it: &Tenant| {
         vec![

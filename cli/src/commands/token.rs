@@ -1,8 +1,8 @@
 //! `spline token …`
 
 use crate::flags::value;
-use crate::mds_connection;
-use crate::ui::output::{Output, table, utc};
+use crate::mds_connection::Caller;
+use crate::ui::output::{or_dash, table, utc};
 use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
 use spline_admin::tokens::Token;
@@ -62,12 +62,8 @@ struct Added {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: TokenCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: TokenCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         TokenCommand::Add { name, role, prefix, tenant, valid } => {
             let made =
@@ -77,10 +73,7 @@ pub(crate) async fn run(
         }
         TokenCommand::Ls => output.print(&client.tokens().await?, |tokens| list(tokens)),
         TokenCommand::Rm { name } => {
-            let existed = client.remove_token(name.clone()).await?;
-            let text = if existed { "is removed" } else { "does not exist" };
-            let json = serde_json::json!({ "name": name, "existed": existed });
-            output.print(&json, |_| format!("token {name} {text}"))
+            output.removal("token", &name, client.remove_token(name.clone()).await?)
         }
     }
 }
@@ -94,10 +87,10 @@ fn list(tokens: &[Token]) -> String {
         vec![
             token.name.clone(),
             token.role.clone(),
-            if token.prefix.is_empty() { "-".into() } else { token.prefix.clone() },
+            or_dash(&token.prefix),
             utc(token.created_unix_ms),
             token.expires_unix_ms.map_or("never".into(), utc),
-            if token.tenant.is_empty() { "-".into() } else { token.tenant.clone() },
+            or_dash(&token.tenant),
         ]
     };
     table(&["name", "role", "prefix", "created", "expires", "tenant"], &[], tokens.iter().map(row))

@@ -6,8 +6,7 @@
 mod terminal;
 mod view;
 
-use crate::mds_connection;
-use crate::ui::output::Output;
+use crate::mds_connection::Caller;
 use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
@@ -82,8 +81,8 @@ enum DiskOrder {
 /// # Errors
 /// If no metadata server answers at the start, or the terminal fails. Later failures of the cluster
 /// are shown on the screen.
-pub(crate) async fn run(args: Top, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let mds = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(args: Top, caller: &Caller) -> anyhow::Result<()> {
+    let (mds, output) = (caller.connect().await?, caller.output);
     let mut activity = ask(&mds, args, LIMIT).await?;
     if !args.once && !output.json && Terminal::is_there() {
         return watch(&mds, args, activity).await;

@@ -1,7 +1,7 @@
 //! `spline trash …`
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::confirmation;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms, utc};
@@ -93,12 +93,8 @@ impl Which {
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: TrashCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(command: TrashCommand, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     match command {
         TrashCommand::Ls { name } => {
             let mut entries = client.trash(name.as_ref()).await?;
@@ -133,9 +129,7 @@ async fn purge(
         all => format!("{} volumes ({stored} stored)", all.len()),
     };
     if !yes && !entries.is_empty() {
-        let why =
-            format!("can not ask for confirmation without a terminal, add --yes to purge {what}");
-        ensure!(confirmation::can_ask(), WrongUsage(why));
+        confirmation::ensure_can_ask(&format!("add --yes to purge {what}"))?;
         ensure!(
             confirmation::confirmed(&format!("delete {what} for good?"))?,
             "nothing was purged"

@@ -4,10 +4,10 @@
 //! what QEMU and libvirt want, [`qemu_version`] which QEMU there is.
 
 use crate::exports::nebd::status::{self, Kind};
-use crate::exports::nebd::{Listen, VhostDevice};
+use crate::exports::nebd::{Exposure, Listen, VhostDevice};
 use crate::exports::vhost_disk::Disk;
 use crate::exports::{self, qemu_version, vhost_disk};
-use crate::flags::{Export, MIGRATE, RuntimeDir};
+use crate::flags::{Export, RuntimeDir};
 use crate::ui::output::Output;
 use crate::ui::shell_quoting::quoted;
 use clap::{Args, Subcommand};
@@ -69,9 +69,10 @@ fn export(
     version: Option<qemu_version::Version>,
 ) -> anyhow::Result<ExportReport> {
     let known = exports::known(Kind::Vhost, &args.export)?;
-    let socket = match args.socket {
-        Some(path) => std::path::absolute(path)?,
-        None => exports::default_vhost(&args.export, known.as_ref())?,
+    let socket = match (args.socket, known.as_ref().and_then(|export| export.sockets.first())) {
+        (Some(path), _) => std::path::absolute(path)?,
+        (None, Some(last)) => PathBuf::from(last),
+        (None, None) => exports::default_socket(&args.export, Kind::Vhost)?,
     };
 
     // A guest that has lost its disk must find the same device again.
@@ -86,7 +87,7 @@ fn export(
         serial: args.serial.or(serial),
     };
 
-    let (spec, export) = exports::start(args.export, Listen::Vhost(device), args.migrate)?;
+    let (spec, export) = exports::start(args.export, Listen::Vhost(device), Exposure::ThisHost)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(ExportReport {
         qemu: disk.qemu(qemu_version::reconnect(version)),
@@ -148,9 +149,6 @@ pub(crate) struct VhostExportFlags {
     /// What every export has.
     #[command(flatten)]
     pub(crate) export: Export,
-    /// Wait for the volume.
-    #[arg(long, conflicts_with_all = ["force", "shared", "read_only"], help = MIGRATE)]
-    pub(crate) migrate: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     pub(crate) socket: Option<PathBuf>,

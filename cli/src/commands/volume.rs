@@ -12,7 +12,7 @@ use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::attributes::{AttributeFlags, SelectorFlags};
 use crate::flags::size::NewSize;
-use crate::mds_connection;
+use crate::mds_connection::{self, Caller};
 use crate::ui::output::{Output, WrongUsage, ago, counted, labels, pairs, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
@@ -33,20 +33,16 @@ const NO_SIZE: &str = "name a size, such as 10G";
 ///
 /// # Errors
 /// What the metadata server says, or that it does not answer.
-pub(crate) async fn run(
-    command: VolumeCommand,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(command: VolumeCommand, caller: &Caller) -> anyhow::Result<()> {
     if let VolumeCommand::Rm(flags) = &command {
         flags.check_terminal()?;
     }
     if let VolumeCommand::Move(flags) = &command {
-        return live_move::run(flags, mds, output).await;
+        return live_move::run(flags, caller).await;
     }
     let changes = changes_of(&command)?;
 
-    let client = mds_connection::connect(mds, output).await?;
+    let (client, output) = (caller.connect().await?, caller.output);
     let changed = |volume: &Volume| format!("{}  {}\n", volume.name, ByteSize(volume.size_bytes));
     match command {
         VolumeCommand::Create {

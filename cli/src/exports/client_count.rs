@@ -64,15 +64,8 @@ fn tcp(table: &str, address: SocketAddr) -> usize {
 
 /// An address as the kernel writes it: words of four bytes, each in this machine's byte order.
 fn in_hexadecimal(address: SocketAddr) -> String {
-    let word =
-        |bytes: &[u8]| bytes.iter().rev().map(|byte| format!("{byte:02X}")).collect::<String>();
-    let words = |bytes: &[u8]| {
-        if cfg!(target_endian = "little") {
-            bytes.chunks(4).map(word).collect::<String>()
-        } else {
-            bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-        }
-    };
+    let word = |bytes: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*bytes));
+    let words = |bytes: &[u8]| bytes.as_chunks::<4>().0.iter().map(word).collect::<String>();
     let ip = match address {
         SocketAddr::V4(address) => words(&address.ip().octets()),
         SocketAddr::V6(address) => words(&address.ip().octets()),
@@ -83,29 +76,19 @@ fn in_hexadecimal(address: SocketAddr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::exports::tests::found;
     use std::ffi::OsStr;
     use std::net::{TcpListener, TcpStream};
     use std::os::unix::ffi::OsStrExt;
     use std::os::unix::net::{UnixListener, UnixStream};
-
-    fn export(kind: Kind, socket: String) -> ExportStatus {
-        let text = serde_json::json!({
-            "kind": kind,
-            "pid": 1,
-            "volume": "a",
-            "sockets": [socket],
-            "version": "1",
-        });
-        serde_json::from_value(text).expect("a status")
-    }
 
     #[test]
     fn those_who_are_connected_are_counted() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("a b.sock");
         let listener = UnixListener::bind(&path).expect("binds");
-        let nbd = export(Kind::Nbd, NbdAddress::Unix(path.clone()).uri(""));
-        let device = export(Kind::Vhost, path.display().to_string());
+        let nbd = found(Kind::Nbd, &NbdAddress::Unix(path.clone()).uri(""));
+        let device = found(Kind::Vhost, &path.display().to_string());
         assert_eq!((count(&nbd), count(&device)), (0, 0), "it only listens");
         let _client = UnixStream::connect(&path).expect("connects");
         let _accepted = listener.accept().expect("accepts");
@@ -118,7 +101,7 @@ mod tests {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind(any) else { continue };
             let address = listener.local_addr().expect("an address");
-            let nbd = export(Kind::Nbd, NbdAddress::Tcp(address).uri(""));
+            let nbd = found(Kind::Nbd, &NbdAddress::Tcp(address).uri(""));
             assert_eq!(count(&nbd), 0, "{any}");
             let _client = TcpStream::connect(address).expect("connects");
             let _accepted = listener.accept().expect("accepts");

@@ -229,15 +229,8 @@ mod tests {
             ("waiting", false, "replace replace keep keep refuse"),
             ("lost", false, "replace replace refuse refuse refuse"),
         ] {
-            let mut status = serde_json::json!({
-                "kind": "nbd",
-                "pid": 1,
-                "volume": "a",
-                "sockets": [],
-                "version": "1",
-            });
-            (status["turn"], status["read_only"]) = (turn.into(), read_only.into());
-            let dead: ExportStatus = serde_json::from_value(status).expect("a status");
+            let mut dead = crate::exports::tests::found(Kind::Nbd, "");
+            (dead.content.turn, dead.content.read_only) = (Some(turn.into()), Some(read_only));
             assert_eq!(decide(&dead, false, false, Guest::New), Decision::Replace);
             let found = ExportStatus { alive: true, ..dead };
             let decisions = cases.map(|(clients, migrate, guest)| {

@@ -52,31 +52,6 @@ pub(crate) enum NbdError {
     },
 }
 
-/// A request's type as NBD proto.md numbers it.
-#[derive(Clone, Copy)]
-#[repr(u16)]
-enum Command {
-    Read = CMD_READ,
-    Write = CMD_WRITE,
-    Disconnect = CMD_DISC,
-    Flush = CMD_FLUSH,
-    Trim = CMD_TRIM,
-    WriteZeroes = CMD_WRITE_ZEROES,
-}
-
-impl Command {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Disconnect => "disconnect",
-            Self::Flush => "flush",
-            Self::Trim => "trim",
-            Self::WriteZeroes => "write_zeroes",
-        }
-    }
-}
-
 trait Duplex: Read + Write + Send {}
 impl<T: Read + Write + Send> Duplex for T {}
 
@@ -149,8 +124,8 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), NbdError> {
-        self.send(Command::Read, offset, buffer.len() as u32, &[])?;
-        self.receive(Command::Read)?;
+        self.send(CMD_READ, offset, buffer.len() as u32, &[])?;
+        self.receive("read")?;
         Ok(self.stream.read_exact(buffer)?)
     }
 
@@ -159,8 +134,8 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), NbdError> {
-        self.send(Command::Write, offset, data.len() as u32, data)?;
-        self.receive(Command::Write)
+        self.send(CMD_WRITE, offset, data.len() as u32, data)?;
+        self.receive("write")
     }
 
     /// Makes all writes that were answered before durable.
@@ -168,8 +143,8 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn flush(&mut self) -> Result<(), NbdError> {
-        self.send(Command::Flush, 0, 0, &[])?;
-        self.receive(Command::Flush)
+        self.send(CMD_FLUSH, 0, 0, &[])?;
+        self.receive("flush")
     }
 
     /// Discards a range.
@@ -177,8 +152,8 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn trim(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
-        self.send(Command::Trim, offset, length, &[])?;
-        self.receive(Command::Trim)
+        self.send(CMD_TRIM, offset, length, &[])?;
+        self.receive("trim")
     }
 
     /// Fills a range with zeros.
@@ -186,8 +161,8 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn write_zeroes(&mut self, offset: u64, length: u32) -> Result<(), NbdError> {
-        self.send(Command::WriteZeroes, offset, length, &[])?;
-        self.receive(Command::WriteZeroes)
+        self.send(CMD_WRITE_ZEROES, offset, length, &[])?;
+        self.receive("write_zeroes")
     }
 
     /// Ends the session; the server closes the connection.
@@ -195,36 +170,31 @@ impl NbdClient {
     /// # Errors
     /// See [`NbdError`].
     pub(crate) fn disconnect(mut self) -> Result<(), NbdError> {
-        self.send(Command::Disconnect, 0, 0, &[])
+        Ok(self.send(CMD_DISC, 0, 0, &[])?)
     }
 
-    fn send(
-        &mut self,
-        command: Command,
-        offset: u64,
-        length: u32,
-        data: &[u8],
-    ) -> Result<(), NbdError> {
+    fn send(&mut self, command: u16, offset: u64, length: u32, data: &[u8]) -> io::Result<()> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
         request.extend(REQUEST_MAGIC.to_be_bytes());
         request.extend(0u16.to_be_bytes());
-        request.extend((command as u16).to_be_bytes());
+        request.extend(command.to_be_bytes());
         request.extend(self.cookie.to_be_bytes());
         request.extend(offset.to_be_bytes());
         request.extend(length.to_be_bytes());
         request.extend(data);
-        Ok(self.stream.write_all(&request)?)
+        self.stream.write_all(&request)
     }
 
-    fn receive(&mut self, command: Command) -> Result<(), NbdError> {
+    /// `request` names the request in an error.
+    fn receive(&mut self, request: &'static str) -> Result<(), NbdError> {
         let magic = read_u32(&mut self.stream)?;
         expect("reply magic", u64::from(magic), u64::from(SIMPLE_REPLY_MAGIC))?;
         let errno = read_u32(&mut self.stream)?;
         expect("cookie", read_u64(&mut self.stream)?, self.cookie)?;
         match errno {
             0 => Ok(()),
-            errno => Err(NbdError::Server { request: command.name(), errno }),
+            errno => Err(NbdError::Server { request, errno }),
         }
     }
 }

@@ -170,21 +170,11 @@ impl NebdSpec {
         command.arg("--volume").arg(&self.volume);
         command.arg("--gateway-socket").arg(&self.gateway);
         self.listen.flags(&mut command);
-        if reach == Exposure::Insecure {
-            command.arg("--allow-insecure");
-        }
-        if self.read_only {
-            command.arg("--read-only");
-        }
-        if self.shared {
-            command.arg("--shared");
-        }
-        if self.force {
-            command.arg("--force");
-        }
-        if self.migrate {
-            command.arg("--migrate");
-        }
+        command.args((reach == Exposure::Insecure).then_some("--allow-insecure"));
+        command.args(self.read_only.then_some("--read-only"));
+        command.args(self.shared.then_some("--shared"));
+        command.args(self.force.then_some("--force"));
+        command.args(self.migrate.then_some("--migrate"));
         if let Some(user) = &self.user {
             command.arg("--user").arg(user);
         }
@@ -321,17 +311,10 @@ mod tests {
     fn a_gateway_that_does_not_listen_is_named() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let spec = NebdSpec {
-            volume: "disk0".into(),
             gateway: "/nowhere/gateway.sock".into(),
-            listen: Listen::Nbd(NbdAddress::Unix(dir.path().join("disk0.sock"))),
-            read_only: false,
-            shared: false,
-            force: false,
-            migrate: false,
-            user: None,
-            metrics: None,
             runtime_dir: dir.path().into(),
             log: dir.path().join("log"),
+            ..crate::exports::tests::spec(Listen::Nbd(NbdAddress::Unix(dir.path().join("a.sock"))))
         };
         let child = Command::new("sleep").arg("60").spawn().expect("starts");
         let mut started = NebdProcess { child, log_start: 0 };

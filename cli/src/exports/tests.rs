@@ -5,7 +5,7 @@ use spline_export::status::Status;
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
-fn spec(listen: Listen) -> NebdSpec {
+pub(super) fn spec(listen: Listen) -> NebdSpec {
     NebdSpec {
         volume: "a".into(),
         gateway: "/g.sock".into(),
@@ -25,7 +25,7 @@ fn changed(export: &ExportStatus, change: impl FnOnce(Status) -> Status) -> Expo
     ExportStatus { content: change(export.content.clone()), ..export.clone() }
 }
 
-fn found(kind: Kind, socket: &str) -> ExportStatus {
+pub(super) fn found(kind: Kind, socket: &str) -> ExportStatus {
     let more = serde_json::json!({
         "kind": kind,
         "pid": 1,

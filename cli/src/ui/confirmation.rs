@@ -2,11 +2,26 @@
 //!
 //! Called by commands that delete something. Must not know what.
 
+use super::output::WrongUsage;
+use anyhow::ensure;
 use std::io::{BufRead, IsTerminal, Write};
 
 /// Whether there is somebody to ask, who sees the question and can type an answer.
 pub(crate) fn can_ask() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Refuses if there is nobody to ask. `remedy` names the flag that a script needs.
+pub(crate) fn ensure_can_ask(remedy: &str) -> anyhow::Result<()> {
+    let why = format!("can not ask for confirmation without a terminal, {remedy}");
+    ensure!(can_ask(), WrongUsage(why));
+    Ok(())
+}
+
+/// Asks a person. Scripts are not asked, as with `rbd snap`.
+pub(crate) fn ask(yes: bool, question: &str) -> anyhow::Result<()> {
+    ensure!(yes || !can_ask() || confirmed(question)?, "not confirmed, nothing has changed");
+    Ok(())
 }
 
 /// Asks a question. Returns whether the answer was yes.

@@ -15,6 +15,11 @@ pub(crate) const HELP: &str = "Exit status:\n  \
                         4  not found\n  \
                         5  in use";
 
+/// The end of a command's help, with one example before [`HELP`].
+pub(crate) fn help_with_example(example: &str) -> String {
+    format!("Example:\n  {example}\n\n{HELP}")
+}
+
 /// A refusal with an exit status of its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Refusal {

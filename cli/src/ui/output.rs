@@ -29,6 +29,13 @@ impl Output {
         write(text.as_bytes())
     }
 
+    /// Prints the result of removing something of a `kind`, such as a pool.
+    pub(crate) fn removal(self, kind: &str, name: &str, existed: bool) -> anyhow::Result<()> {
+        let text = if existed { "is removed" } else { "does not exist" };
+        let json = serde_json::json!({ "name": name, "existed": existed });
+        self.print(&json, |_| format!("{kind} {name} {text}"))
+    }
+
     /// Prints a warning, after which the command continues.
     pub(crate) fn warn(self, warning: &str) {
         if self.json {

@@ -3,7 +3,7 @@
 //! Called by [`super::run`]. Must not know generated types.
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::output::{Output, list, utc};
 use spline_admin::hosts::{PlainTextPolicy, PolicyChange};
 
@@ -38,8 +38,8 @@ fn some_seconds(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "give a second or more, or use spline cluster close".into())
 }
 
-pub(super) async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(super) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     let plain = match command {
         Command::Close { force } => client.close_cluster(force).await?,
         Command::Open { networks, seconds } => client.open_cluster(networks, seconds).await?,

@@ -4,7 +4,7 @@
 //! not know generated types.
 
 use crate::flags::value;
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::output::{Output, table};
 use crate::ui::shell_quoting::quoted;
 use crate::ui::wait::Wait;
@@ -105,15 +105,15 @@ pub(crate) enum Command {
 ///
 /// # Errors
 /// The metadata server's refusal, that it does not answer, or what is left when the wait ends.
-pub(crate) async fn run(command: Command, mds: &[String], output: Output) -> anyhow::Result<()> {
+pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()> {
     // This form has its own call and its own JSON, which all builds know.
     if let Command::Rm { which, lost: true, force } = &command
         && let Ok(id) = which.what.parse()
     {
-        return super::lose(id, *force, mds, output).await;
+        return super::lose(id, *force, caller).await;
     }
 
-    let client = mds_connection::connect(mds, output).await?;
+    let (client, output) = (caller.connect().await?, caller.output);
     let (disks, verdict) = match command {
         Command::Drain { which, wait } => {
             let mut disks = mark_when_known(&client, DiskAction::Drain, &which.what).await?;

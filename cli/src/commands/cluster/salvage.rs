@@ -1,7 +1,7 @@
 //! `spline cluster salvage`
 
-use crate::mds_connection;
-use crate::ui::output::{Output, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::{counted, table};
 use spline_admin::salvage::{Salvage, VolumeVerdict};
 use spline_admin::states::{Verdict, VolumeState};
 use spline_types::ByteSize;
@@ -21,14 +21,10 @@ pub(crate) struct SalvageFlags {
 ///
 /// # Errors
 /// The metadata server's refusal, or that it does not answer.
-pub(crate) async fn run(
-    flags: &SalvageFlags,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(flags: &SalvageFlags, caller: &Caller) -> anyhow::Result<()> {
+    let client = caller.connect().await?;
     let salvage = client.salvage(&flags.chunkservers, flags.yes).await?;
-    output.print(&salvage, |salvage| human(salvage, &flags.chunkservers))
+    caller.output.print(&salvage, |salvage| human(salvage, &flags.chunkservers))
 }
 
 fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
@@ -71,8 +67,7 @@ fn row(volume: &VolumeVerdict) -> Vec<String> {
         VolumeState::Deleted => format!("{} (deleted, its snapshots)", volume.name),
         _ => volume.name.clone(),
     };
-    let plural = if volume.ranges == 1 { "" } else { "s" };
-    let ranges = format!("{} range{plural}, {}", volume.ranges, ByteSize(volume.bytes));
+    let ranges = format!("{}, {}", counted(volume.ranges, "range"), ByteSize(volume.bytes));
     let missing = match &volume.verdict {
         Verdict::Intact => String::new(),
         Verdict::Lost => ranges,

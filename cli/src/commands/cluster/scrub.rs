@@ -3,8 +3,8 @@
 //!
 //! Called by [`super::run`]. Must not know how a disk is checked.
 
-use crate::mds_connection;
-use crate::ui::output::{Output, table};
+use crate::mds_connection::Caller;
+use crate::ui::output::table;
 use anyhow::{bail, ensure};
 use clap::Args;
 use spline_admin::scrub::{ChunkserverScrub, Scrub};
@@ -24,8 +24,8 @@ const AWAY_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Those of the metadata server, or what remains to be done about the data.
-pub(crate) async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let client = mds_connection::connect(mds, output).await?;
+pub(crate) async fn run(args: &ScrubFlags, caller: &Caller) -> anyhow::Result<()> {
+    let (client, output) = (caller.connect().await?, caller.output);
     if args.status {
         return output.print(&client.scrub_status().await?, human);
     }
@@ -35,7 +35,7 @@ pub(crate) async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> an
             "the check has begun; spline cluster scrub --status shows how far it is\n".into()
         });
     }
-    let ended = until_ended(begun.number, mds, output).await?;
+    let ended = until_ended(begun.number, caller).await?;
     output.print(&ended, human)?;
     let left = left(&ended);
     ensure!(left.is_empty(), "not all data is sound or checked: {}", left.join("; "));
@@ -43,13 +43,13 @@ pub(crate) async fn run(args: &ScrubFlags, mds: &[String], output: Output) -> an
 }
 
 /// Waits until every chunkserver that is up has ended the check.
-async fn until_ended(number: u64, mds: &[String], output: Output) -> anyhow::Result<Scrub> {
-    let shows = !output.json && stderr().is_terminal();
+async fn until_ended(number: u64, caller: &Caller) -> anyhow::Result<Scrub> {
+    let shows = !caller.output.json && stderr().is_terminal();
     let start = Instant::now();
     let mut heard = start;
 
     loop {
-        let asked = async { mds_connection::connect(mds, output).await?.scrub_status().await };
+        let asked = async { caller.connect().await?.scrub_status().await };
         match asked.await {
             Ok(scrub) if scrub.number > number => {
                 bail!("another check was begun, which has ended this one")

@@ -1,19 +1,14 @@
 //! `spline cluster set`
 
-use crate::mds_connection;
-use crate::ui::output::{Output, WrongUsage, pairs};
+use crate::mds_connection::Caller;
+use crate::ui::output::{WrongUsage, pairs};
 use std::collections::BTreeMap;
 
 /// Changes settings, each given as `KEY=VALUE`, and prints all.
 ///
 /// # Errors
 /// Wrong usage; the metadata server's error, or that it does not answer.
-pub(crate) async fn run(
-    settings: &[String],
-    yes: bool,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(settings: &[String], yes: bool, caller: &Caller) -> anyhow::Result<()> {
     let mut changes = BTreeMap::new();
     for setting in settings {
         let wrong = || {
@@ -25,7 +20,7 @@ pub(crate) async fn run(
         anyhow::ensure!(changes.insert(key.to_owned(), value.to_owned()).is_none(), wrong());
     }
 
-    let client = mds_connection::connect(mds, output).await?;
+    let (client, output) = (caller.connect().await?, caller.output);
     let replicas =
         |settings: &BTreeMap<String, String>| settings.get("replicas")?.parse::<u32>().ok();
     if !yes

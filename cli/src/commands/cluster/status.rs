@@ -3,8 +3,8 @@
 //! Called by [`super::run`]. Must not know generated types or how a table is drawn.
 
 use super::NotServing;
-use crate::mds_connection;
-use crate::ui::output::{Output, ago, counted, or_dash, table};
+use crate::mds_connection::{self, Caller};
+use crate::ui::output::{ago, counted, or_dash, table};
 use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset, PendingCopies};
@@ -22,15 +22,10 @@ const LISTED_MAX: usize = 12;
 const TOLD_MAX: usize = 3;
 
 /// Prints the status, after waiting at most `wait` seconds for all copysets to be healthy.
-pub(super) async fn run(
-    wait: Option<u32>,
-    copysets: bool,
-    mds: &[String],
-    output: Output,
-) -> anyhow::Result<()> {
+pub(super) async fn run(wait: Option<u32>, copysets: bool, caller: &Caller) -> anyhow::Result<()> {
     let status = match wait {
-        None => mds_connection::connect(mds, output).await?.status().await?,
-        Some(seconds) => healthy(mds, Duration::from_secs(seconds.into()), output).await?,
+        None => caller.connect().await?.status().await?,
+        Some(seconds) => healthy(caller, Duration::from_secs(seconds.into())).await?,
     };
 
     let mut text = human(&status, copysets);
@@ -42,15 +37,15 @@ pub(super) async fn run(
             text.trim_end()
         );
     }
-    if !output.json
-        && let Ok(client) = mds_connection::connect_to_any(mds).await
+    if !caller.output.json
+        && let Ok(client) = mds_connection::connect_to_any(&caller.addresses).await
     {
         text = format!("{text}\n{}", crate::commands::fs::summary(&client).await);
         if let Some(mirrors) = crate::commands::mirror::summary(&client).await {
             text = format!("{}\n{mirrors}", text.trim_end());
         }
     }
-    output.print(&status, |_| text.trim_end().to_owned())?;
+    caller.output.print(&status, |_| text.trim_end().to_owned())?;
     ensure!(serves(&status), NotServing);
     Ok(())
 }
@@ -62,10 +57,10 @@ fn serves(status: &ClusterStatus) -> bool {
 }
 
 /// Waits until every copyset is healthy, and no guest waits.
-async fn healthy(mds: &[String], limit: Duration, output: Output) -> anyhow::Result<ClusterStatus> {
+async fn healthy(caller: &Caller, limit: Duration) -> anyhow::Result<ClusterStatus> {
     let wait = Wait::at_most(limit);
     loop {
-        let asked = async { mds_connection::connect(mds, output).await?.status().await };
+        let asked = async { caller.connect().await?.status().await };
         let missing = match asked.await {
             Ok(status) => match missing(&status) {
                 None => return Ok(status),
@@ -299,6 +294,10 @@ mod tests {
         assert!(missing(&status).is_some());
     }
 
+    fn warning(kind: WarningKind, text: &str, severity: &str) -> Warning {
+        Warning { kind, text: text.into(), severity: severity.into() }
+    }
+
     fn status() -> ClusterStatus {
         let copyset = |id, state: CopysetState| Copyset {
             id,
@@ -359,11 +358,8 @@ mod tests {
         status.level = 2;
         assert!(human(&status, false).contains("version 0.1.0, level 2\n"));
 
-        status.warnings = vec![Warning {
-            kind: WarningKind::Other("down".into()),
-            text: "chunkserver 3 is down".into(),
-            severity: "warning".into(),
-        }];
+        status.warnings =
+            vec![warning(WarningKind::Other("down".into()), "chunkserver 3 is down", "warning")];
         assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
         assert!(
             missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down"))
@@ -376,19 +372,10 @@ mod tests {
         status.copysets.retain(|copyset| copyset.state == CopysetState::Healthy);
         assert_eq!(missing(&status), None);
 
-        status.warnings = vec![Warning {
-            kind: WarningKind::GuestWaits,
-            text: "volume a has waited".into(),
-            severity: "critical".into(),
-        }];
+        status.warnings = vec![warning(WarningKind::GuestWaits, "volume a has waited", "critical")];
         assert!(missing(&status).is_some_and(|missing| missing.ends_with("volume a has waited")));
 
-        let warning = |_| Warning {
-            kind: WarningKind::GuestWaits,
-            text: "w".into(),
-            severity: String::new(),
-        };
-        status.warnings = (0..5).map(warning).collect();
+        status.warnings = vec![warning(WarningKind::GuestWaits, "w", ""); 5];
         let said = missing(&status).expect("guests wait");
         assert!(said.ends_with("healthy=1; w; w; w; spline status shows 2 more"), "{said}");
     }

@@ -114,7 +114,7 @@ impl DevDir {
 
         let _ports = state.reserve_ports()?;
         let dir = Self { root, state, lock, _ports };
-        dir.save()?;
+        write_state(&dir.root, &dir.state)?;
         std::fs::create_dir_all(dir.runtime_dir())?;
         Ok(dir)
     }
@@ -130,10 +130,6 @@ impl DevDir {
     /// If the state file can not be written.
     pub(crate) fn remember_check(&self, seed: u64) -> anyhow::Result<()> {
         write_state(&self.root, &State { checked: Some(seed), ..self.state.clone() })
-    }
-
-    fn save(&self) -> anyhow::Result<()> {
-        write_state(&self.root, &self.state)
     }
 
     /// The directory itself, absolute.

@@ -1,7 +1,7 @@
-//! The nebd processes of `spline dev`. They are started, watched, and restarted if they die. Those
-//! that survived a crash of `spline dev` are kept.
+//! The nebd process of `spline dev`. It is started, watched, and restarted if it dies. One that
+//! survived a crash of `spline dev` is kept.
 //!
-//! Called by `dev`. One thread owns all of them. Must not know what nebd does.
+//! Called by `dev`. One thread owns it. Must not know what nebd does.
 
 use crate::exports;
 use crate::exports::nbd_client::NbdClient;
@@ -14,7 +14,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Time between two checks of the processes. One that has died is restarted within this time.
+/// Time between two checks of the process. One that has died is restarted within this time.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Shortest time between two starts of one process, so that one that dies at once does not use up a
 /// processor.
@@ -22,8 +22,8 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait for a process to exit by itself.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// The watched processes.
-pub(crate) struct Exports {
+/// The watched process.
+pub(crate) struct WatchedExport {
     stop: Sender<()>,
     watcher: JoinHandle<()>,
 }
@@ -69,33 +69,26 @@ struct Export {
     started: Instant,
 }
 
-impl Exports {
-    /// Starts a process for each of `specs`, or keeps an existing one. Returns when all serve.
+impl WatchedExport {
+    /// Starts a process for `spec`, or keeps an existing one. Returns when it serves.
     ///
     /// # Errors
-    /// Why one does not serve within `limit`.
-    pub(crate) fn start(specs: Vec<NebdSpec>, limit: Duration) -> anyhow::Result<Self> {
-        let mut exports: Vec<Export> = Vec::new();
-        for spec in specs {
-            match Export::start(spec, limit) {
-                Ok(export) => exports.push(export),
-                Err(error) => {
-                    exports.into_iter().for_each(Export::stop);
-                    return Err(error);
-                }
-            }
-        }
+    /// Why it does not serve within `limit`.
+    pub(crate) fn start(spec: NebdSpec, limit: Duration) -> anyhow::Result<Self> {
+        let mut export = Export::start(spec, limit)?;
         let (stop, stopped) = mpsc::channel();
         let watcher = std::thread::Builder::new().name("exports".into()).spawn(move || {
             while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(LOOK_EVERY) {
-                exports.retain_mut(Export::goes_on);
+                if !export.goes_on() {
+                    return;
+                }
             }
-            exports.into_iter().for_each(Export::stop);
+            export.stop();
         });
         Ok(Self { stop, watcher: watcher.context("can not start a thread")? })
     }
 
-    /// Ends all processes.
+    /// Ends the process.
     pub(crate) fn stop(self) {
         drop(self.stop);
         let _ = self.watcher.join();

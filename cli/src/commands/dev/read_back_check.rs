@@ -188,7 +188,6 @@ fn verify(client: &mut NbdClient, offset: u64, wanted: &[u8]) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::volume_limits::Limits;
 
     #[test]
     fn patterns_tell_seed_and_offset() {
@@ -200,18 +199,7 @@ mod tests {
 
     #[test]
     fn a_volume_that_no_check_has_made_is_refused() {
-        let volume = Volume {
-            id: 1,
-            name: "check".into(),
-            size_bytes: 1 << 30,
-            block_size: 512,
-            created_unix_ms: 1000,
-            on_unavailable: "wait".into(),
-            segments_allocated: 0,
-            bytes_stored: 0,
-            limits: Limits::default(),
-            ..Volume::default()
-        };
+        let volume = Volume { name: "check".into(), created_unix_ms: 1000, ..Volume::default() };
         assert_eq!(left_on(&volume, Some(2000)).expect("its own"), Some(2000));
         assert_eq!(left_on(&volume, Some(1000)).expect("its own, new"), None);
         for checked in [None, Some(999)] {

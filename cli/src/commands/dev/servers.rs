@@ -8,6 +8,7 @@ use crate::mds_connection;
 use crate::ui::wait::Wait;
 use anyhow::{Context, ensure};
 use futures_util::FutureExt;
+use futures_util::future::select_all;
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -20,19 +21,13 @@ use spline_gateway::Gateway;
 use spline_mds::Mds;
 use spline_process::metrics::{self, Endpoint};
 use spline_worker::Worker;
-use std::future::poll_fn;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
 
 /// Time between two calls while waiting for the cluster.
 const ASK_EVERY: Duration = Duration::from_millis(25);
 /// Pause before the next attempt to remove a chunkserver that could not be removed yet.
 const GIVE_UP_AGAIN: Duration = Duration::from_millis(500);
-
-/// Waits for a part to fail, and returns the reason.
-type FailureWait<'a> = Pin<Box<dyn Future<Output = String> + 'a>>;
 
 /// The running parts.
 pub(crate) struct Servers {
@@ -131,19 +126,12 @@ impl Servers {
 
     /// Waits until a part fails, and returns which one and why.
     pub(crate) async fn failed(&self) -> String {
-        let mds: FailureWait<'_> =
-            Box::pin(async { format!("metadata server: {}", self.mds.failed().await) });
-        let chunkservers = self.chunkservers.iter().map(|chunkserver| -> FailureWait<'_> {
-            Box::pin(async move {
-                format!("chunkserver={}: {}", chunkserver.id(), chunkserver.failed().await)
-            })
+        let mds = async { format!("metadata server: {}", self.mds.failed().await) }.boxed_local();
+        let chunkservers = self.chunkservers.iter().map(|it| {
+            async move { format!("chunkserver={}: {}", it.id(), it.failed().await) }.boxed_local()
         });
-        let mut waits: Vec<_> = std::iter::once(mds).chain(chunkservers).collect();
-        poll_fn(|context| {
-            let mut polls = waits.iter_mut().map(|wait| wait.as_mut().poll(context));
-            polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
-        })
-        .await
+        let (why, ..) = select_all(std::iter::once(mds).chain(chunkservers)).await;
+        why
     }
 
     /// Stops all parts, from the guest's side down.

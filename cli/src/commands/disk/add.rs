@@ -299,7 +299,7 @@ async fn inspect_directory(
             .as_ref()
             .is_some_and(|it| disk.chunkservers.len() == usize::from(it.chunkservers))
     });
-    let former_use = FormerUse::of_directory(Path::new(path)).await?;
+    let former_use = FormerUse::of_directory(Path::new(path));
     let has_data = former_use.count().is_some();
     let size = ByteSize(
         if has_started || has_data { space.f_blocks } else { space.f_bavail } * space.f_frsize,
@@ -379,14 +379,13 @@ fn ensure_may_erase(
     let answer = match &args.confirm {
         Some(answer) => answer.clone(),
         None if args.dry_run.dry_run => return Ok(()),
-        None if confirmation::can_ask() => confirmation::answer(&format!(
-            "{given} ({}) has {contents}. To erase all its data, type its name:",
-            device.size
-        ))?,
-        None => bail!(WrongUsage(format!(
-            "can not ask for confirmation without a terminal, add --confirm {}",
-            quoted(&given)
-        ))),
+        None => {
+            confirmation::ensure_can_ask(&format!("add --confirm {}", quoted(&given)))?;
+            confirmation::answer(&format!(
+                "{given} ({}) has {contents}. To erase all its data, type its name:",
+                device.size
+            ))?
+        }
     };
     ensure!(
         answer == given || answer == device.path,

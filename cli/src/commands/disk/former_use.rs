@@ -22,17 +22,10 @@ pub(super) struct FormerUse {
     is_uncertain: bool,
 }
 
-/// A look at one identity file.
-enum IdentityFile {
-    Read(Identity),
-    Missing,
-    Unreadable,
-}
-
-impl IdentityFile {
-    fn of(bytes: &[u8]) -> Self {
-        serde_json::from_slice(bytes).map_or(Self::Unreadable, Self::Read)
-    }
+/// Where a disk may have identity files.
+fn identity_files() -> impl Iterator<Item = String> {
+    let shares = (1..=SHARES_MAX).map(|number| format!("{number}/{IDENTITY}"));
+    [IDENTITY.to_owned()].into_iter().chain(shares)
 }
 
 impl FormerUse {
@@ -44,44 +37,39 @@ impl FormerUse {
             });
         }
 
-        let found = Self::find(async |file| {
+        let mut found = Self::default();
+        for file in identity_files() {
             // With -c it also reads a file system that was not unmounted. It exits with 0 whatever
             // happens.
             let request = format!("cat {file}");
             let line = ["env", "LC_ALL=C", "debugfs", "-c", "-R", &request, &device.path];
             let said = program::attempt(&line, LOOK_LIMIT).await?;
             let is_missing = String::from_utf8_lossy(&said.stderr).contains("File not found");
-            Ok(if is_missing { IdentityFile::Missing } else { IdentityFile::of(&said.stdout) })
-        });
-        let found = found.await?;
+            if !is_missing {
+                found.add(&said.stdout);
+            }
+        }
         // Any directory of a file system may have been added.
         Ok(Self { is_uncertain: found.is_uncertain || found.identities.is_empty(), ..found })
     }
 
-    pub(super) async fn of_directory(dir: &Path) -> anyhow::Result<Self> {
-        Self::find(async |file| {
-            Ok(match std::fs::read(dir.join(file)) {
-                Ok(bytes) => IdentityFile::of(&bytes),
-                Err(error) if error.kind() == ErrorKind::NotFound => IdentityFile::Missing,
-                Err(_) => IdentityFile::Unreadable,
-            })
-        })
-        .await
-    }
-
-    async fn find(
-        read: impl AsyncFn(String) -> anyhow::Result<IdentityFile>,
-    ) -> anyhow::Result<Self> {
-        let shares = (1..=SHARES_MAX).map(|number| format!("{number}/{IDENTITY}"));
+    pub(super) fn of_directory(dir: &Path) -> Self {
         let mut found = Self::default();
-        for file in [IDENTITY.to_owned()].into_iter().chain(shares) {
-            match read(file).await? {
-                IdentityFile::Read(identity) => found.identities.push(identity),
-                IdentityFile::Missing => {}
-                IdentityFile::Unreadable => found.is_uncertain = true,
+        for file in identity_files() {
+            match std::fs::read(dir.join(file)) {
+                Ok(bytes) => found.add(&bytes),
+                Err(error) => found.is_uncertain |= error.kind() != ErrorKind::NotFound,
             }
         }
-        Ok(found)
+        found
+    }
+
+    /// Takes the content of one identity file.
+    fn add(&mut self, bytes: &[u8]) {
+        match serde_json::from_slice(bytes) {
+            Ok(identity) => self.identities.push(identity),
+            Err(_) => self.is_uncertain = true,
+        }
     }
 
     /// How many chunkservers shared the disk; `None` if none is known.

@@ -3,7 +3,7 @@
 use super::findings::{Finding, Findings};
 use super::network;
 use crate::flags::Global;
-use crate::mds_connection;
+use crate::mds_connection::{self, is_confined};
 use crate::ui::output::unix_ms;
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
@@ -99,11 +99,6 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
         file_servers.into_iter().map(|it| server("a file server".into(), it.address, it.version)),
     );
     Ok((all, warnings))
-}
-
-/// A host with the role `tenant` or `mount` may not see the cluster's status.
-fn is_confined() -> bool {
-    spline_trust::current().host().is_some_and(|host| host.prefix().is_some())
 }
 
 async fn check_network(servers: &[Server], findings: &mut Findings) {

@@ -1,6 +1,7 @@
 //! The text of `spline fs ls`, and the line about file systems in the status.
 
-use super::server::{NO_SERVER, is_confined};
+use super::server::NO_SERVER;
+use crate::mds_connection::is_confined;
 use crate::ui::output::{counted, or_dash, table};
 use spline_admin::file_systems::{FileServer, FileSystem, FileSystems};
 use spline_admin::states::ServerState;

@@ -51,7 +51,7 @@ pub(super) async fn run(
         client.file_system(&name).await?;
     }
     server::ensure_running(client).await?;
-    if !server::is_confined() {
+    if !mds_connection::is_confined() {
         mds_connection::prepare_data_path(client).await?;
     }
 

@@ -1,5 +1,6 @@
 //! Whether a file server runs. Requests to one go by way of the metadata leader.
 
+use crate::mds_connection::is_confined;
 use crate::ui::wait::Wait;
 use anyhow::ensure;
 use spline_admin::MdsClient;
@@ -32,9 +33,4 @@ pub(super) async fn ensure_running(client: &MdsClient) -> anyhow::Result<()> {
         ensure!(wait.goes_on().await, NO_SERVER);
     }
     Ok(())
-}
-
-/// Whether this host has the role `mount`, and so is told of no file servers.
-pub(super) fn is_confined() -> bool {
-    spline_trust::current().host().is_some_and(|host| host.prefix().is_some())
 }

@@ -103,11 +103,7 @@ fn explain(
     }
     output.warn(&notice);
 
-    ensure!(
-        yes || !confirmation::can_ask() || confirmation::confirmed("Go on?")?,
-        "not confirmed, nothing has changed"
-    );
-    Ok(())
+    confirmation::ask(yes, "Go on?")
 }
 
 /// Returns when the volume has all data.

@@ -47,36 +47,9 @@ impl<'a> Watch<'a> {
     fn is_stuck(&self) -> bool {
         self.well_at.elapsed() > PROBLEM_LIMIT
     }
-}
 
-/// Watches one mirror during long work, and shows the progress.
-struct LongWait<'a> {
-    watch: Watch<'a>,
-    progress: Progress,
-}
-
-impl<'a> LongWait<'a> {
-    fn new(
-        client: &'a MdsClient,
-        name: &'a str,
-        activity: &str,
-        flags: ProgressFlags,
-        output: Output,
-    ) -> Self {
-        Self {
-            watch: Watch::new(client, name),
-            progress: Progress::new(format!("{activity} {name}"), Unit::Bytes, flags, output),
-        }
-    }
-
-    fn show(&mut self) {
-        let Watch { unsent_bytes, unsent_max, .. } = self.watch;
-        self.progress.show(unsent_max - unsent_bytes, Some(unsent_max));
-    }
-
-    fn finish(self, outcome: Result<Mirror, String>) -> Result<Mirror> {
-        self.progress.clear();
-        outcome.map_err(anyhow::Error::msg)
+    fn show(&self, progress: &mut Progress) {
+        progress.show(self.unsent_max - self.unsent_bytes, Some(self.unsent_max));
     }
 }
 
@@ -115,47 +88,45 @@ pub(super) async fn until_primary(
     flags: ProgressFlags,
     output: Output,
 ) -> Result<Mirror> {
-    let mut wait = LongWait::new(client, name, "promoting", flags, output);
+    let mut watch = Watch::new(client, name);
+    let mut progress = Progress::new(format!("promoting {name}"), Unit::Bytes, flags, output);
     let mut has_begun = false;
 
-    let outcome = loop {
-        let mirror = wait.watch.look().await?;
+    loop {
+        let mirror = watch.look().await?;
         let (Mirror { site, peer_in_use: volume, .. }, problem) = (&mirror, problem_of(&mirror));
-        let is_late = wait.watch.begun.elapsed() > ANSWER_LIMIT;
+        let is_late = watch.begun.elapsed() > ANSWER_LIMIT;
         has_begun |= mirror.peer_role == MirrorRole::Demoting;
 
         match &mirror.role {
-            MirrorRole::Primary if mirror.state != MirrorState::RollingBack => break Ok(mirror),
-            MirrorRole::Primary if is_late => break Err(
+            MirrorRole::Primary if mirror.state != MirrorState::RollingBack => return Ok(mirror),
+            MirrorRole::Primary if is_late => bail!(
                 "this site is the primary, but its volumes are still being rolled back to the point; \
                  exports wait for that, see spline status"
-                    .to_owned(),
             ),
             MirrorRole::Primary => {}
             _ if has_begun
                 && mirror.peer_role == MirrorRole::Primary
-                && wait.watch.begun.elapsed() > ANSWER_LIMIT =>
+                && watch.begun.elapsed() > ANSWER_LIMIT =>
             {
-                break Err(format!("site {site} was promoted again meanwhile"));
+                bail!("site {site} was promoted again meanwhile");
             }
-            _ if has_begun && wait.watch.is_stuck() => break Err(format!(
+            _ if has_begun && watch.is_stuck() => bail!(
                 "site {site} has begun to step down, so neither side is primary until that ends: \
                  {problem}; to go back, run spline mirror pause {name} here, and if this side is \
                  still the standby then, run there: spline mirror promote {name} --force"
-            )),
-            _ if has_begun => wait.show(),
-            _ if is_late && !volume.is_empty() => break Err(format!(
+            ),
+            _ if has_begun => watch.show(&mut progress),
+            _ if is_late && !volume.is_empty() => bail!(
                 "site {site} stays the primary, because a volume is in use there; end its exports \
                  and mounts, and try again: volume={volume}"
-            )),
-            _ if is_late => break Err(format!(
+            ),
+            _ if is_late => bail!(
                 "site {site} has not stepped down: {problem}; only if that site is lost, add --force"
-            )),
+            ),
             _ => {}
         }
-    };
-
-    wait.finish(outcome)
+    }
 }
 
 /// Waits for the end of a verification.
@@ -165,24 +136,20 @@ pub(super) async fn until_verified(
     flags: ProgressFlags,
     output: Output,
 ) -> Result<Mirror> {
-    let mut wait = LongWait::new(client, name, "verifying", flags, output);
+    let mut watch = Watch::new(client, name);
+    let mut progress = Progress::new(format!("verifying {name}"), Unit::Bytes, flags, output);
 
-    let outcome = loop {
-        let mirror = wait.watch.look().await?;
+    loop {
+        let mirror = watch.look().await?;
         if mirror.role != MirrorRole::Primary {
-            break Err("the verification has ended, because the roles have changed".to_owned());
+            bail!("the verification has ended, because the roles have changed");
         } else if !mirror.verifying && mirror.verified_unix_ms.is_none() {
-            break Err(format!(
-                "the verification has not ended: {}",
-                problem_of(&wait.watch.look().await?)
-            ));
+            bail!("the verification has not ended: {}", problem_of(&watch.look().await?));
         } else if !mirror.verifying {
-            break Ok(mirror);
-        } else if wait.watch.is_stuck() {
-            break Err(format!("the verification waits: {}", problem_of(&mirror)));
+            return Ok(mirror);
+        } else if watch.is_stuck() {
+            bail!("the verification waits: {}", problem_of(&mirror));
         }
-        wait.show();
-    };
-
-    wait.finish(outcome)
+        watch.show(&mut progress);
+    }
 }

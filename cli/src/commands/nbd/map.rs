@@ -8,8 +8,8 @@ mod nbdtab;
 mod systemd_unit;
 
 use crate::exports;
-use crate::exports::nebd::Listen;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
+use crate::exports::nebd::{Exposure, Listen};
 use crate::flags;
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;
@@ -80,13 +80,9 @@ pub(crate) struct DeviceListEntry {
 ///
 /// # Errors
 /// Why not, with the remedy.
-pub(crate) fn map(
-    args: flags::Export,
-    device: Option<Device>,
-    migrate: bool,
-) -> anyhow::Result<MappedDevice> {
-    let volume = args.volume.clone();
-    let (device, export) = start(args, device, &[], true, migrate)?;
+pub(crate) fn map(args: flags::Export, device: Option<Device>) -> anyhow::Result<MappedDevice> {
+    let (volume, migrate) = (args.volume.clone(), args.migrate);
+    let (device, export) = start(args, device, &[], true)?;
 
     ensure!(
         !(migrate && export.as_ref().is_some_and(|export| export.is_lost())),
@@ -111,10 +107,9 @@ pub(crate) fn map_all(args: MapAllFlags, output: Output) -> anyhow::Result<()> {
         let export =
             flags::Export { shared: row.shared, ..args.host.export(&row.volume, row.read_only) };
         crate::transfer::warn_unless_raw(&row.volume, output);
-        let (device, export) =
-            start(export, row.device, &named, false, false).with_context(|| {
-                format!("{}: line {}: volume={}", args.tab.display(), row.line, row.volume)
-            })?;
+        let (device, export) = start(export, row.device, &named, false).with_context(|| {
+            format!("{}: line {}: volume={}", args.tab.display(), row.line, row.volume)
+        })?;
         Ok(MappedDevice::new(row.volume, device, export))
     };
 
@@ -140,14 +135,12 @@ fn start(
     device: Option<Device>,
     reserved: &[Device],
     waits: bool,
-    migrate: bool,
 ) -> anyhow::Result<(Device, Option<ExportStatus>)> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "only root can map volumes to devices, use sudo; other users can use spline nbd export"
     );
     let args = exports::as_served(args);
-    let migrate = migrate && !args.read_only;
     load_driver()?;
     let lock = lock_device_choice()?;
 
@@ -184,11 +177,11 @@ fn start(
 
     let alive = known.filter(|export| export.alive);
     if alive.is_none() && systemd_unit::is_there() {
-        return Ok((device, systemd_unit::start(&args, device, waits, migrate)?));
+        return Ok((device, systemd_unit::start(&args, device, waits)?));
     }
     // Nobody can choose a connected device, so many can resume side by side.
     let _lock = device.taken().is_none().then_some(lock);
-    let (_, export) = exports::start(args, Listen::Device(device), migrate)?;
+    let (_, export) = exports::start(args, Listen::Device(device), Exposure::ThisHost)?;
     Ok((device, Some(export)))
 }
 

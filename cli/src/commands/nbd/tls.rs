@@ -6,7 +6,7 @@
 mod files;
 
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{self, Output};
+use crate::ui::output::{self, Output, list};
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use files::ConfigDir;
@@ -206,10 +206,6 @@ fn remove(client: ClientName, dir: &ConfigDir) -> anyhow::Result<Client> {
 }
 
 fn row(Client { client, grant }: &Client) -> Vec<String> {
-    let list = |patterns: &[Pattern]| match patterns {
-        [] => "-".to_owned(),
-        _ => patterns.iter().map(Pattern::to_string).collect::<Vec<_>>().join(","),
-    };
     let certificate = grant.certificate.as_ref().map_or("none".into(), ToString::to_string);
     vec![client.to_string(), list(&grant.write), list(&grant.read), format!("{certificate:.16}")]
 }

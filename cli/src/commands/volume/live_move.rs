@@ -7,7 +7,7 @@ use crate::flags::attributes::LabelFlags;
 use crate::flags::value::{self, is_of_cluster};
 use crate::flags::{GatewayAddress, size};
 use crate::gateway_admin::{GatewayAdmin, LocatedVolume, TryAgain, VolumeMove};
-use crate::mds_connection;
+use crate::mds_connection::Caller;
 use crate::ui::confirmation;
 use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::{Output, WrongUsage};
@@ -108,10 +108,10 @@ fn rate(text: &str) -> Result<u64, String> {
     }
 }
 
-pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let MoveFlags { source, pool, encrypt, labels, .. } = flags;
+pub(super) async fn run(flags: &MoveFlags, caller: &Caller) -> anyhow::Result<()> {
+    let (MoveFlags { source, pool, encrypt, labels, .. }, output) = (flags, caller.output);
     let Some(destination) = &flags.destination else {
-        return with_one_name(flags, mds, output).await;
+        return with_one_name(flags, caller).await;
     };
     let usage = |why| WrongUsage(format!("{why}: destination={destination}"));
     ensure!(source != destination, usage("the destination needs a name of its own"));
@@ -124,8 +124,7 @@ pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> an
     let mut follower = Follower {
         flags,
         destination,
-        mds,
-        output,
+        caller,
         gateway: GatewayAdmin::connect(&flags.at.admin).await?,
         progress: Progress::new(format!("moving {source}"), Unit::Bytes, flags.progress, output),
         rate: flags.rate,
@@ -150,8 +149,8 @@ pub(super) async fn run(flags: &MoveFlags, mds: &[String], output: Output) -> an
     })
 }
 
-async fn with_one_name(flags: &MoveFlags, mds: &[String], output: Output) -> anyhow::Result<()> {
-    let name = &flags.source;
+async fn with_one_name(flags: &MoveFlags, caller: &Caller) -> anyhow::Result<()> {
+    let (name, output) = (&flags.source, caller.output);
     let usage = |why| WrongUsage(format!("{why}: volume={name}"));
     ensure!(
         flags.labels.labels.is_empty(),
@@ -165,7 +164,7 @@ async fn with_one_name(flags: &MoveFlags, mds: &[String], output: Output) -> any
         return cancel(flags, output).await;
     }
 
-    let client = match mds_connection::connect(mds, output).await {
+    let client = match caller.connect().await {
         // A move with two names can be cancelled without the metadata servers.
         Err(_) if flags.cancel => return cancel(flags, output).await,
         client => client?,
@@ -217,9 +216,7 @@ async fn cancel(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
 async fn forget(flags: &MoveFlags, output: Output) -> anyhow::Result<()> {
     let name = flags.source.as_str();
     if !flags.yes {
-        let why =
-            format!("can not ask for confirmation without a terminal, add --yes: volume={name}");
-        ensure!(confirmation::can_ask(), WrongUsage(why));
+        confirmation::ensure_can_ask(&format!("add --yes: volume={name}"))?;
         let question =
             format!("let {name} mean its own content, although that may be stale or incomplete?");
         ensure!(confirmation::confirmed(&question)?, "nothing was changed: volume={name}");
@@ -248,8 +245,7 @@ fn forgotten(name: &str, moved_to: &str) -> String {
 struct Follower<'a> {
     flags: &'a MoveFlags,
     destination: &'a VolumeName,
-    mds: &'a [String],
-    output: Output,
+    caller: &'a Caller,
     gateway: GatewayAdmin,
     progress: Progress,
     /// As last seen, because another command may change it.
@@ -279,7 +275,8 @@ impl Follower<'_> {
 
             if why != told {
                 self.progress.clear();
-                self.output.warn(&format!("the move is interrupted, and is started again: {why}"));
+                let warning = format!("the move is interrupted, and is started again: {why}");
+                self.caller.output.warn(&warning);
                 told = why;
             }
             tokio::time::sleep(RETRY_AFTER).await;
@@ -294,7 +291,7 @@ impl Follower<'_> {
         let source = source.context("the gateway of this host can not open the source")?;
         if source.name == *self.destination {
             if is_of_cluster(self.destination.as_str()) {
-                let client = mds_connection::connect(self.mds, self.output).await?;
+                let client = self.caller.connect().await?;
                 ensure_as_asked(&client.get(self.destination).await?, &self.asked())?;
             }
             return Ok(VolumeMove {
@@ -336,7 +333,7 @@ impl Follower<'_> {
 
     /// Says what stays behind, and creates a destination in the cluster.
     async fn prepare(&self, source: &LocatedVolume) -> anyhow::Result<()> {
-        let Self { destination, output, .. } = *self;
+        let (destination, output) = (self.destination, self.caller.output);
         let name = &source.name;
         if self.flags.format.is_none() {
             crate::transfer::ensure_raw_move(name, destination)?;
@@ -344,7 +341,7 @@ impl Follower<'_> {
 
         let mut old = None;
         if is_of_cluster(name.as_str()) {
-            old = Some(mds_connection::connect(self.mds, output).await?.get(name).await?);
+            old = Some(self.caller.connect().await?.get(name).await?);
         }
 
         if let Some(old) = &old {
@@ -384,13 +381,13 @@ impl Follower<'_> {
             ))
         );
 
-        let client = mds_connection::connect(self.mds, self.output).await?;
+        let client = self.caller.connect().await?;
         let mut schedules = 0;
         for backups in [false, true] {
             schedules += client.schedules(name.clone(), backups).await?.len();
         }
         if old.snapshots > 0 || schedules > 0 {
-            self.output.warn(&format!(
+            self.caller.output.warn(&format!(
                 "snapshots and schedules do not move, they stay with {name}; set the schedules \
                  again for {}: snapshots={} schedules={schedules}",
                 self.destination, old.snapshots
@@ -410,7 +407,7 @@ impl Follower<'_> {
     /// `old` is what the cluster knows of the source.
     async fn create(&self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
         let Self { flags, destination, .. } = *self;
-        let client = mds_connection::connect(self.mds, self.output).await?;
+        let client = self.caller.connect().await?;
         let mut spec =
             VolumeSpec { block_size: BlockSize::from_bytes(source.block_size), ..self.asked() };
         spec.attributes.encrypt |= !old.key.is_empty();

@@ -1,7 +1,7 @@
 //! `spline volume rm`
 
 use crate::ui::confirmation;
-use crate::ui::output::{Output, WrongUsage, utc};
+use crate::ui::output::{Output, utc};
 use spline_admin::MdsClient;
 use spline_admin::volumes::SnapshotDisposal;
 use spline_types::{ByteSize, VolumeName};
@@ -30,15 +30,14 @@ pub(crate) struct RemoveFlags {
 
 impl RemoveFlags {
     /// Refuses if a confirmation is needed, and nobody can give it.
-    pub(super) fn check_terminal(&self) -> Result<(), WrongUsage> {
-        if self.yes || confirmation::can_ask() {
+    pub(super) fn check_terminal(&self) -> anyhow::Result<()> {
+        if self.yes {
             return Ok(());
         }
-        Err(WrongUsage(format!(
-            "can not ask for confirmation without a terminal, add --yes to delete the volume: \
-             volume={}",
+        confirmation::ensure_can_ask(&format!(
+            "add --yes to delete the volume: volume={}",
             self.name
-        )))
+        ))
     }
 }
 

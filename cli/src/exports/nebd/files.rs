@@ -107,14 +107,9 @@ mod tests {
             Kind::Nbd => NbdAddress::Unix(socket.to_owned()).uri(volume),
             Kind::Vhost | Kind::Device => socket.display().to_string(),
         };
-        let status = serde_json::json!({
-            "kind": kind,
-            "pid": 1,
-            "volume": volume,
-            "sockets": [address],
-            "version": "1",
-        });
-        serde_json::from_value(status).expect("a status")
+        let mut export = crate::exports::tests::found(kind, &address);
+        export.content.volume = volume.to_owned();
+        export
     }
 
     #[test]

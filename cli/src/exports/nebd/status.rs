@@ -74,12 +74,11 @@ impl ExportStatus {
 /// # Errors
 /// As [`read_all`].
 pub(crate) fn read_every(runtime_dir: &Path) -> anyhow::Result<Vec<ExportStatus>> {
-    let kinds = [Kind::Nbd, Kind::Vhost, Kind::Device];
-    Ok(kinds
-        .map(|kind| read_all(runtime_dir, kind))
-        .into_iter()
-        .collect::<anyhow::Result<Vec<_>>>()?
-        .concat())
+    let mut found = Vec::new();
+    for kind in [Kind::Nbd, Kind::Vhost, Kind::Device] {
+        found.extend(read_all(runtime_dir, kind)?);
+    }
+    Ok(found)
 }
 
 /// Reads all status files of a kind, sorted by volume name. If the directory does not exist, there

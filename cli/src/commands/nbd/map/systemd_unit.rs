@@ -3,6 +3,7 @@
 //!
 //! Called by `map`. Must not know: the kernel's devices.
 
+use crate::config_file::{self, setting};
 use crate::exports::nebd::status::{ExportStatus, Kind};
 use crate::exports::systemctl::{self, systemctl};
 use crate::exports::{self, SERVE_LIMIT};
@@ -39,8 +40,7 @@ pub(super) fn is_used(device: Device) -> bool {
 /// The volume of a device for which a unit runs.
 pub(super) fn volume_of(device: Device) -> Option<String> {
     let text = std::fs::read_to_string(config(device)).ok().filter(|_| is_used(device))?;
-    let volume = text.lines().find_map(|line| line.strip_prefix("volume = "))?;
-    serde_json::from_str(volume).ok()
+    config_file::value(&text, "volume")
 }
 
 /// The device of a volume for which a unit runs.
@@ -60,7 +60,6 @@ pub(super) fn start(
     args: &flags::Export,
     device: Device,
     waits: bool,
-    migrate: bool,
 ) -> anyhow::Result<Option<ExportStatus>> {
     let user = args.user.as_deref().or_else(|| has_user().then_some(USER));
     let text = toml(args, device, user);
@@ -72,7 +71,7 @@ pub(super) fn start(
     let _ = std::fs::remove_file(&once);
     if args.force {
         std::fs::write(&once, "FORCE=--force\n")?;
-    } else if migrate {
+    } else if args.migrate {
         std::fs::write(&once, "MIGRATE=--migrate\n")?;
     }
     let unit = name(device);
@@ -92,7 +91,7 @@ fn wait(args: &flags::Export, unit: &str) -> anyhow::Result<ExportStatus> {
     let wait = Wait::at_most(SERVE_LIMIT);
     loop {
         if let Some(found) =
-            exports::serving(Kind::Device, &args.volume, &args.runtime_dir, SERVE_LIMIT)?
+            exports::serving(Kind::Device, &args.volume, &args.host.dir.runtime_dir, SERVE_LIMIT)?
         {
             return Ok(found);
         }
@@ -125,21 +124,16 @@ fn has_user() -> bool {
 }
 
 fn toml(args: &flags::Export, device: Device, user: Option<&str>) -> String {
-    let text = |value: &str| serde_json::Value::from(value).to_string();
-    let mut lines = vec![
-        format!("gateway_socket = {}", text(&args.gateway.to_string_lossy())),
-        format!("runtime_dir = {}", text(&args.runtime_dir.to_string_lossy())),
-    ];
-    lines.extend(user.map(|user| format!("user = {}", text(user))));
-    lines.extend(args.metrics_listen.map(|address| format!("metrics_listen = \"{address}\"")));
-    lines.extend([
-        "[[export]]".to_owned(),
-        format!("volume = {}", text(&args.volume)),
-        format!("nbd_device = \"{device}\""),
-        format!("read_only = {}", args.read_only),
-        format!("shared = {}", args.shared),
-    ]);
-    lines.join("\n") + "\n"
+    let mut text = setting("gateway_socket", args.host.gateway.to_string_lossy());
+    text += &setting("runtime_dir", args.host.dir.runtime_dir.to_string_lossy());
+    text.extend(user.map(|user| setting("user", user)));
+    text.extend(args.metrics_listen.map(|address| setting("metrics_listen", address.to_string())));
+
+    text += "[[export]]\n";
+    text += &setting("volume", &*args.volume);
+    text += &setting("nbd_device", device.to_string());
+    text += &setting("read_only", args.read_only);
+    text + &setting("shared", args.shared)
 }
 
 #[cfg(test)]
@@ -148,16 +142,9 @@ mod tests {
 
     #[test]
     fn golden_text_of_a_config() {
-        let args = flags::Export {
-            volume: "vm/web".into(),
-            read_only: true,
-            shared: false,
-            force: true,
-            user: None,
-            metrics_listen: None,
-            gateway: "/run/spline/gateway.sock".into(),
-            runtime_dir: "/run/spline".into(),
-        };
+        let dir = flags::RuntimeDir { runtime_dir: "/run/spline".into() };
+        let host = flags::Host { gateway: "/run/spline/gateway.sock".into(), dir };
+        let args = flags::Export { force: true, ..host.export("vm/web", true) };
         let expected = "gateway_socket = \"/run/spline/gateway.sock\"\n\
                         runtime_dir = \"/run/spline\"\n\
                         user = \"spline-nebd\"\n\
