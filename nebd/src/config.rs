@@ -246,14 +246,12 @@ impl Config {
         path::expand_socket("gateway_socket", &mut self.gateway_socket)?;
         path::expand("runtime_dir", &mut self.runtime_dir)?;
         for export in &mut self.exports {
-            export
-                .listen_unix
-                .iter_mut()
-                .try_for_each(|socket| path::expand_socket("listen_unix", socket))?;
-            export
-                .vhost_socket
-                .iter_mut()
-                .try_for_each(|socket| path::expand_socket("vhost_socket", socket))?;
+            if let Some(socket) = &mut export.listen_unix {
+                path::expand_socket("listen_unix", socket)?;
+            }
+            if let Some(socket) = &mut export.vhost_socket {
+                path::expand_socket("vhost_socket", socket)?;
+            }
         }
         Ok(())
     }

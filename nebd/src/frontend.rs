@@ -23,9 +23,8 @@ use nbd::memory_budget::Budget;
 use rustix::event::EventfdFlags;
 use spline_link::{
     FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS, Hello, Identity, Mode, VersionRange,
-    VolumeTraits,
 };
-use spline_types::{BlockSize, Epoch, Geometry};
+use spline_types::Epoch;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::{Builder, JoinHandle};
@@ -96,11 +95,9 @@ impl ExportSettings {
     /// welcome; nobody is served before.
     pub(crate) fn shown(&self) -> Export {
         Export {
-            name: self.name.clone(),
             description: self.description.clone(),
-            geometry: Geometry { size: 0, block_size: BlockSize::B4096 },
-            traits: VolumeTraits::default(),
             read_only: self.read_only,
+            ..Export::new(&self.name, 0)
         }
     }
 }

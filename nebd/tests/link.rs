@@ -13,12 +13,11 @@ mod migration;
 mod operations;
 
 use cases::Paths;
-use client::{Client, request};
+use client::Client;
 use gateway::Behaviour;
 use spline_export::nbd::*;
 use spline_link::{Message, Mode};
 use spline_types::Epoch;
-use std::io::Write;
 use std::time::{Duration, Instant};
 
 #[test]
@@ -153,8 +152,7 @@ fn data_that_changes_under_a_reply_can_not_break_the_stream() {
                 256 << 10,
                 "whatever it is, it is as long as was asked for"
             );
-            client.stream.write_all(&request(CMD_WRITE, cookie, 0, 4096)).expect("writes");
-            client.stream.write_all(&[1; 4096]).expect("writes");
+            client.write(cookie, 0, &[1; 4096]);
             assert_eq!(client.reply(), (cookie, 0));
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

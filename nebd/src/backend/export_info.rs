@@ -4,7 +4,7 @@
 //! gateway's welcome. Must not know: sockets, requests.
 
 use spline_link::{Accepted, VolumeTraits};
-use spline_types::Geometry;
+use spline_types::{BlockSize, Geometry};
 
 /// Name, size and abilities of the volume.
 #[derive(Clone, Debug)]
@@ -22,6 +22,17 @@ pub struct Export {
 }
 
 impl Export {
+    /// A writable export without a description, before the gateway has said anything about it.
+    pub(crate) fn new(name: &str, size: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            description: String::new(),
+            geometry: Geometry { size, block_size: BlockSize::B4096 },
+            traits: VolumeTraits::default(),
+            read_only: false,
+        }
+    }
+
     /// Whether `name` asks for this export.
     pub fn answers_to(&self, name: &str) -> bool {
         name.is_empty() || name == self.name

@@ -189,7 +189,7 @@ impl Drop for Takeover {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_link::{InstanceId, VersionRange};
+    use spline_link::InstanceId;
 
     fn session(epoch: u64) -> KnownSession {
         KnownSession { epoch, identity: (1, 2) }
@@ -197,16 +197,8 @@ mod tests {
 
     /// The mode of a new link's hello, and whether it waits.
     fn hello(takeover: &Takeover) -> (Mode, bool) {
-        let mut hello = Hello {
-            versions: VersionRange::OURS,
-            features: FEATURE_WAITS,
-            mode: Mode::Open,
-            read_only: false,
-            force: false,
-            instance: InstanceId(1),
-            identity: None,
-            volume: "disk0".parse().expect("a name"),
-        };
+        let mut hello = Hello::new("disk0".parse().expect("a name"), InstanceId(1));
+        hello.features = FEATURE_WAITS;
         takeover.update(&mut hello);
         (hello.mode, hello.features == FEATURE_WAITS)
     }

@@ -13,7 +13,7 @@ use spline_nebd::frontend::Nebd;
 use spline_nebd::frontend::resources::Resources;
 use spline_nebd::metrics::Families;
 use spline_types::{BlockRequest, Epoch, Fault, OnUnavailable};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -38,11 +38,15 @@ impl Paths {
     }
 
     fn spawn(&self) -> Nebd {
-        self.spawn_counted(&mut Registry::default())
+        self.spawn_as(&mut Registry::default(), ExportConfig::default()).remove(0)
     }
 
-    fn spawn_counted(&self, registry: &mut Registry) -> Nebd {
-        self.spawn_as(registry, ExportConfig::default()).remove(0)
+    /// Lets the gateway listen, and starts a nebd that serves clients.
+    fn serve(&self, registry: &mut Registry) -> Nebd {
+        self.gateway.listen();
+        let mut nebd = self.spawn_as(registry, ExportConfig::default()).remove(0);
+        nebd.wait_ready().expect("no error").expect("is ready");
+        nebd
     }
 
     /// All parts of an export with these settings.
@@ -72,9 +76,7 @@ impl Paths {
     /// A gateway and a nebd that serve clients.
     pub(crate) fn serving() -> (Self, Nebd) {
         let paths = Self::new();
-        paths.gateway.listen();
-        let mut nebd = paths.spawn();
-        nebd.wait_ready().expect("no error").expect("is ready");
+        let nebd = paths.serve(&mut Registry::default());
         (paths, nebd)
     }
 }
@@ -90,8 +92,7 @@ fn what_is_written_is_read_back_by_another_client() {
         assert!(two.read(cookie, 513, length as u32) == data, "{length} bytes");
     }
     for command in [CMD_FLUSH, CMD_TRIM, CMD_WRITE_ZEROES, CMD_CACHE] {
-        one.send(command, 9, 0, if command == CMD_FLUSH { 0 } else { 8192 });
-        assert_eq!(one.reply(), (9, 0));
+        assert_eq!(one.call(command, 9, 0, if command == CMD_FLUSH { 0 } else { 8192 }), (9, 0));
     }
     assert_eq!(two.read(5, 0, 8192), vec![0; 8192]);
     one.send(CMD_DISC, 0, 0, 0);
@@ -156,8 +157,7 @@ fn faults_become_errors_and_the_connection_goes_on() {
     let mut client = Client::connect(&paths.nbd());
     for (fault, error) in [(Fault::NoSpace, 28), (Fault::Fenced, 108), (Fault::Corrupt, 5)] {
         paths.gateway.lock().manner = Behaviour::Fail(fault);
-        client.send(CMD_READ, 7, 0, 512);
-        assert_eq!(client.reply(), (7, error));
+        assert_eq!(client.call(CMD_READ, 7, 0, 512), (7, error));
     }
     paths.gateway.lock().manner = Behaviour::Answer;
     assert_eq!(client.read(8, 0, 2), [0, 0]);
@@ -204,17 +204,14 @@ fn a_lying_gateway_is_left_and_tried_again() {
 fn fail_after_ends_the_wait_while_no_gateway_is_there() {
     let paths = Paths::new();
     paths.gateway.lock().on_unavailable = OnUnavailable::FailAfter(Duration::from_millis(200));
-    paths.gateway.listen();
-    let mut nebd = paths.spawn();
-    nebd.wait_ready().expect("no error").expect("is ready");
+    let _nebd = paths.serve(&mut Registry::default());
     let mut client = Client::connect(&paths.nbd());
     paths.gateway.lock().manner = Behaviour::Hold;
     client.send(CMD_READ, 1, 0, 512);
     paths.gateway.wait("the request came", |control| control.received.len() == 1);
     paths.gateway.kill();
     assert_eq!(client.reply(), (1, 5));
-    client.send(CMD_READ, 2, 0, 512);
-    assert_eq!(client.reply(), (2, 5));
+    assert_eq!(client.call(CMD_READ, 2, 0, 512), (2, 5));
     paths.gateway.lock().manner = Behaviour::Answer;
     paths.gateway.listen();
     paths.gateway.wait("nebd is back", |control| control.links.len() == 2);
@@ -284,8 +281,7 @@ fn a_resumed_session_that_is_held_elsewhere_is_lost() {
     paths.gateway.lock().refuse = Some(Refusal::Held);
     paths.gateway.listen();
     let mut client = Client::connect(&paths.nbd());
-    client.send(CMD_READ, 1, 0, 512);
-    assert_eq!(client.reply(), (1, 108));
+    assert_eq!(client.call(CMD_READ, 1, 0, 512), (1, 108));
 }
 
 #[test]
@@ -305,13 +301,11 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
     // While another gateway has the volume, nobody is served, and nebd does not try again by
     // itself.
     let mut early = Client::connect(&paths.nbd());
-    early.send(CMD_READ, 2, 0, 512);
-    assert_eq!(early.reply(), (2, 108));
+    assert_eq!(early.call(CMD_READ, 2, 0, 512), (2, 108));
     let asked = paths.gateway.lock().links.len();
     paths.gateway.lock().refuse = None;
     for client in [&mut old, &mut early] {
-        client.send(CMD_READ, 3, 0, 512);
-        assert_eq!(client.reply(), (3, 108));
+        assert_eq!(client.call(CMD_READ, 3, 0, 512), (3, 108));
     }
     assert_eq!(paths.gateway.lock().links.len(), asked);
 
@@ -322,8 +316,7 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
     assert_eq!(control.links, [Mode::Open, resumed, Mode::Open, Mode::Open]);
     drop(control);
 
-    old.send(CMD_READ, 5, 0, 512);
-    assert_eq!(old.reply(), (5, 108));
+    assert_eq!(old.call(CMD_READ, 5, 0, 512), (5, 108));
     late.write(6, 0, b"new");
     assert_eq!(late.reply(), (6, 0));
 }
@@ -348,8 +341,7 @@ fn what_waited_does_not_go_to_another_volume_of_the_name() {
     assert_eq!(answered, [(1, 108), (2, 108)]);
     // New clients are not served with the other volume either, because they may know the first one.
     let mut late = Client::connect(&paths.nbd());
-    late.send(CMD_READ, 3, 0, 512);
-    assert_eq!(late.reply(), (3, 108));
+    assert_eq!(late.call(CMD_READ, 3, 0, 512), (3, 108));
     assert_eq!(gateway.lock().received.len(), 1, "nothing went to the other volume");
     gateway.lock().identity = first;
     let mut back = Client::connect(&paths.nbd());
@@ -360,8 +352,7 @@ fn what_waited_does_not_go_to_another_volume_of_the_name() {
 fn a_resized_volume_is_served_to_its_new_end() {
     let (paths, _nebd) = Paths::serving();
     let mut client = Client::connect(&paths.nbd());
-    client.send(CMD_READ, 1, SIZE - 512, 1024);
-    assert_eq!(client.reply(), (1, 22));
+    assert_eq!(client.call(CMD_READ, 1, SIZE - 512, 1024), (1, 22));
     paths.gateway.say(&Message::Resized { size: SIZE / 2 });
     // An answer on the same link comes after the message about the size.
     assert_eq!(client.read(2, 0, 1), [0]);
@@ -378,8 +369,7 @@ fn a_client_that_never_reads_stalls_only_itself() {
     for cookie in 0..50 {
         assert_eq!(polite.read(cookie, 4096, 4096), vec![0; 4096]);
     }
-    let asked =
-        paths.gateway.lock().received.iter().filter(|(_, r)| r.range.length() == 8 << 20).count();
+    let asked = asked_for(&paths, 8 << 20);
     assert!(asked < 20, "its unread replies hold it back: asked={asked}");
 }
 
@@ -447,16 +437,11 @@ fn greedy(paths: &Paths, count: usize) -> Client {
 }
 
 fn asked_for(paths: &Paths, length: u64) -> usize {
-    paths
-        .gateway
-        .lock()
-        .received
-        .iter()
-        .filter(|(_, request)| request.range.length() == length)
-        .count()
+    let control = paths.gateway.lock();
+    control.received.iter().filter(|(_, request)| request.range.length() == length).count()
 }
 
-fn page(registry: &Registry) -> String {
+pub(crate) fn page(registry: &Registry) -> String {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).expect("encodes");
     text
@@ -478,10 +463,8 @@ fn clients_that_never_read_share_one_budget() {
 #[test]
 fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests() {
     let paths = Paths::new();
-    paths.gateway.listen();
     let mut registry = Registry::default();
-    let mut nebd = paths.spawn_counted(&mut registry);
-    nebd.wait_ready().expect("no error").expect("is ready");
+    let _nebd = paths.serve(&mut registry);
 
     let mut paused: Vec<_> = (0..2).map(|_| greedy(&paths, 4)).collect();
     paths.gateway.wait("both hold what they may", |control| control.received.len() == 8);
@@ -504,8 +487,7 @@ fn a_client_that_takes_nothing_is_not_cut_and_holds_up_nobody_s_small_requests()
     for client in &mut paused {
         for _ in 0..4 {
             assert_eq!(client.reply(), (1, 0));
-            let mut data = vec![0; 8 << 20];
-            client.stream.read_exact(&mut data).expect("was not cut");
+            client.data(8 << 20);
         }
     }
     assert_eq!(large.reply(), (9, 0));
@@ -517,9 +499,7 @@ fn a_large_request_gets_its_turn_among_many_busy_clients() {
     // The link must not be the limit here.
     paths.gateway.lock().bytes_max = 1 << 30;
     paths.gateway.lock().manner = Behaviour::Hold;
-    paths.gateway.listen();
-    let mut nebd = paths.spawn();
-    nebd.wait_ready().expect("no error").expect("is ready");
+    let _nebd = paths.serve(&mut Registry::default());
     let mut busy: Vec<_> = (0..40).map(|_| Client::connect(&paths.nbd())).collect();
     for client in &mut busy {
         client.send(CMD_READ, 1, 0, 1 << 20);

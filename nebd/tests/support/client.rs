@@ -16,13 +16,11 @@ impl Client {
         let mut client = Self::knock(path);
         client.stream.write_all(&3u32.to_be_bytes()).expect("writes");
         client.stream.write_all(b"IHAVEOPT\0\0\0\x01\0\0\0\0").expect("writes");
-        let mut answer = [0; 10];
-        client.stream.read_exact(&mut answer).expect("the export is served");
+        client.data(10);
         client
     }
 
     /// Connects and enters the transmission phase with structured replies.
-    #[allow(dead_code, reason = "not every test that shares this file needs it")]
     pub(crate) fn connect_structured(path: &Path) -> Self {
         let mut client = Self::knock(path);
         client.stream.write_all(&3u32.to_be_bytes()).expect("writes");
@@ -36,7 +34,6 @@ impl Client {
     }
 
     /// Reads one structured reply to a read. Returns how many bytes its chunks cover.
-    #[allow(dead_code, reason = "not every test that shares this file needs it")]
     pub(crate) fn chunks(&mut self, cookie: u64) -> usize {
         let mut covered = 0;
         loop {
@@ -87,17 +84,27 @@ impl Client {
 
     /// Cookie and error of the next simple reply.
     pub(crate) fn reply(&mut self) -> (u64, u32) {
-        let mut head = [0; 16];
-        self.stream.read_exact(&mut head).expect("a reply comes");
+        let head = self.data(16);
         assert_eq!(head[..4], SIMPLE_REPLY_MAGIC.to_be_bytes());
         let error = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
         let cookie = head[8..].iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
         (cookie, error)
     }
 
+    /// Sends a request without data, and waits for the next simple reply.
+    pub(crate) fn call(
+        &mut self,
+        command: u16,
+        cookie: u64,
+        offset: u64,
+        length: u32,
+    ) -> (u64, u32) {
+        self.send(command, cookie, offset, length);
+        self.reply()
+    }
+
     pub(crate) fn read(&mut self, cookie: u64, offset: u64, length: u32) -> Vec<u8> {
-        self.send(CMD_READ, cookie, offset, length);
-        assert_eq!(self.reply(), (cookie, 0));
+        assert_eq!(self.call(CMD_READ, cookie, offset, length), (cookie, 0));
         self.data(length as usize)
     }
 

@@ -22,7 +22,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// What the gateway does with requests.
-#[allow(dead_code, reason = "not every test that shares this file needs all of it")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Behaviour {
     Answer,
@@ -42,7 +41,6 @@ pub(crate) enum Behaviour {
     Lie,
 }
 
-#[allow(dead_code, reason = "not every test that shares this file needs all of it")]
 #[derive(Debug)]
 pub(crate) struct Control {
     pub(crate) manner: Behaviour,
@@ -174,7 +172,8 @@ impl FakeGateway {
         let hello = loop {
             // nebd sends nothing more before the welcome.
             let mut part = [0; 512];
-            match receive(stream, &mut part, &mut fds, -1)? {
+            poll(&mut [PollFd::new(&*stream, PollFlags::IN)], None).ok()?;
+            match fd_passing::receive(stream.as_fd(), &mut part, &mut fds).ok()? {
                 0 => return None,
                 count => bytes.extend_from_slice(&part[..count]),
             }
@@ -262,19 +261,6 @@ impl FakeGateway {
         };
         Some((id, completion, data))
     }
-}
-
-/// Receives bytes and descriptors within `wait_ms` (-1: no limit). `None` if the link has failed.
-fn receive(
-    stream: &UnixStream,
-    into: &mut [u8],
-    fds: &mut Vec<OwnedFd>,
-    wait_ms: i64,
-) -> Option<usize> {
-    let timeout = Timespec { tv_sec: 0, tv_nsec: wait_ms.max(0) * 1_000_000 };
-    let timeout = (wait_ms >= 0).then_some(&timeout);
-    poll(&mut [PollFd::new(stream, PollFlags::IN)], timeout).ok()?;
-    fd_passing::receive(stream.as_fd(), into, fds).ok()
 }
 
 /// A link that is served.

@@ -1,6 +1,6 @@
 //! nebd as the destination and as the source of a migration.
 
-use crate::cases::Paths;
+use crate::cases::{Paths, page};
 use crate::client::Client;
 use crate::gateway::Behaviour;
 use prometheus_client::registry::Registry;
@@ -31,8 +31,7 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
             serde_json::from_slice(&std::fs::read(paths.status_file()).expect("reads"))
                 .expect("parses");
         assert_eq!(status.turn.as_deref(), Some(name));
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
+        let text = page(&registry);
         let set: Vec<_> = text
             .lines()
             .filter(|line| line.starts_with("spline_nebd_turn") && line.ends_with(" 1"))
@@ -56,8 +55,7 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     gateway.kill();
     gateway.lock().refuse = Some(Refusal::Held);
     gateway.listen();
-    client.send(CMD_FLUSH, 3, 0, 0);
-    assert_eq!(client.reply(), (3, 0));
+    assert_eq!(client.call(CMD_FLUSH, 3, 0, 0), (3, 0));
     shows("lost");
 
     let record = Takeover::path(&paths.status_file());
@@ -89,15 +87,13 @@ fn flushes_of_a_source_succeed_until_a_write_has_failed() {
     let (paths, _nebd) = Paths::serving();
     let mut client = Client::connect(&paths.nbd());
     paths.gateway.lock().manner = Behaviour::Fail(Fault::Fenced);
-    client.send(CMD_FLUSH, 1, 0, 0);
-    assert_eq!(client.reply(), (1, 0));
+    assert_eq!(client.call(CMD_FLUSH, 1, 0, 0), (1, 0));
     paths.gateway.lock().manner = Behaviour::Hold;
     paths.gateway.say(&Message::Lost);
     for (command, length, error) in
         [(CMD_READ, 512, 108), (CMD_FLUSH, 0, 0), (CMD_TRIM, 4096, 108), (CMD_FLUSH, 0, 108)]
     {
-        client.send(command, 2, 0, length);
-        assert_eq!(client.reply(), (2, error), "command={command}");
+        assert_eq!(client.call(command, 2, 0, length), (2, error), "command={command}");
     }
     assert_eq!(paths.gateway.lock().links, [Mode::Open], "it does not ask for the volume again");
 }

@@ -9,6 +9,10 @@ use spline_link::Message;
 use spline_types::{BlockOp, BlockRequest, ByteRange};
 use std::io::Write;
 
+const fn zeroes(no_hole: bool, fast: bool) -> BlockOp {
+    BlockOp::WriteZeroes { no_hole, fast }
+}
+
 /// A command with its flags, and the operation that the gateway gets.
 const EACH: [(u16, u16, BlockOp, bool); 11] = [
     (CMD_READ, 0, BlockOp::Read, false),
@@ -17,20 +21,10 @@ const EACH: [(u16, u16, BlockOp, bool); 11] = [
     (CMD_FLUSH, 0, BlockOp::Flush, false),
     (CMD_TRIM, 0, BlockOp::Discard, false),
     (CMD_TRIM, CMD_FLAG_FUA, BlockOp::Discard, true),
-    (CMD_WRITE_ZEROES, 0, BlockOp::WriteZeroes { no_hole: false, fast: false }, false),
-    (CMD_WRITE_ZEROES, CMD_FLAG_FUA, BlockOp::WriteZeroes { no_hole: false, fast: false }, true),
-    (
-        CMD_WRITE_ZEROES,
-        CMD_FLAG_NO_HOLE,
-        BlockOp::WriteZeroes { no_hole: true, fast: false },
-        false,
-    ),
-    (
-        CMD_WRITE_ZEROES,
-        CMD_FLAG_FAST_ZERO,
-        BlockOp::WriteZeroes { no_hole: false, fast: true },
-        false,
-    ),
+    (CMD_WRITE_ZEROES, 0, zeroes(false, false), false),
+    (CMD_WRITE_ZEROES, CMD_FLAG_FUA, zeroes(false, false), true),
+    (CMD_WRITE_ZEROES, CMD_FLAG_NO_HOLE, zeroes(true, false), false),
+    (CMD_WRITE_ZEROES, CMD_FLAG_FAST_ZERO, zeroes(false, true), false),
     (CMD_CACHE, 0, BlockOp::Cache, false),
 ];
 

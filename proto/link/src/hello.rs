@@ -109,6 +109,20 @@ pub struct Hello {
 }
 
 impl Hello {
+    /// The hello of a first link that may write, with our versions and no features.
+    pub fn new(volume: VolumeName, instance: InstanceId) -> Self {
+        Self {
+            versions: VersionRange::OURS,
+            features: 0,
+            mode: Mode::Open,
+            read_only: false,
+            force: false,
+            instance,
+            identity: None,
+            volume,
+        }
+    }
+
     /// Encodes the hello.
     pub fn encode(&self) -> Vec<u8> {
         let name = self.volume.as_str().as_bytes();

@@ -269,10 +269,7 @@ impl Accepted {
 
 impl Refused {
     fn encode(&self, bytes: &mut Vec<u8>) {
-        let mut end = self.text.len().min(TEXT_BYTES_MAX);
-        while !self.text.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = self.text.floor_char_boundary(TEXT_BYTES_MAX);
         put(bytes, 4, &VersionRange::OURS.max.to_le_bytes());
         put(bytes, 6, &self.refusal.code().to_le_bytes());
         // At most TEXT_BYTES_MAX.

@@ -1,20 +1,11 @@
 //! When a link connects. Time is passed in; no gateway listens.
 
 use super::*;
-use spline_link::{Identity, InstanceId, Mode, Refusal, VersionRange};
+use spline_link::{Identity, InstanceId, Mode, Refusal};
 
 /// A link that has not connected.
 pub(super) fn link(now: Instant) -> Link {
-    let hello = Hello {
-        versions: VersionRange::OURS,
-        features: 0,
-        mode: Mode::Open,
-        read_only: false,
-        force: false,
-        instance: InstanceId(1),
-        identity: None,
-        volume: "disk0".parse().expect("a name"),
-    };
+    let hello = Hello::new("disk0".parse().expect("a name"), InstanceId(1));
     Link::new("/nowhere/gateway.sock".into(), hello, now)
 }
 

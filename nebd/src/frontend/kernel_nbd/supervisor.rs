@@ -281,10 +281,7 @@ fn wait(descriptors: &[&dyn AsFd], limit: Option<Duration>) -> anyhow::Result<bo
         .iter()
         .map(|descriptor| PollFd::from_borrowed_fd(descriptor.as_fd(), PollFlags::IN))
         .collect();
-    let limit = limit.map(|limit| Timespec {
-        tv_sec: limit.as_secs() as i64,
-        tv_nsec: limit.subsec_nanos().into(),
-    });
+    let limit = limit.map(Timespec::try_from).transpose()?;
     loop {
         match poll(&mut watched, limit.as_ref()) {
             Err(Errno::INTR) => {}

@@ -12,7 +12,6 @@ use crate::frontend::nbd::transmission::{Negotiated, Style};
 use crate::frontend::stream::send_queue::SendQueue;
 use spline_export::nbd::*;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, REQUEST_BYTES_MAX};
-use std::fmt;
 
 /// Longest option data that is parsed, bytes: the longest name, and the lists that may follow it.
 pub(crate) const OPTION_DATA_MAX: usize = STRING_BYTES_MAX + 1024;
@@ -37,38 +36,29 @@ pub(crate) enum Step {
 }
 
 /// Why a client is disconnected during the handshake.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Violation {
     /// Unknown client flags.
+    #[error("unknown client flags: flags={0:#x}")]
     ClientFlags(u32),
     /// Bytes that are not an option.
+    #[error("not an option: magic={0:#x}")]
     OptionMagic(u64),
     /// An option other than EXPORT_NAME from a client that does not know fixed newstyle.
+    #[error("option without fixed newstyle: option={0}")]
     NotFixed(u32),
     /// A known option that is longer than its data can be.
+    #[error("option too long: bytes={0} limit={DRAIN_MAX}")]
     TooLong(u32),
     /// More than [`OPTIONS_MAX`] options.
+    #[error("too many options: limit={OPTIONS_MAX}")]
     TooMany,
     /// EXPORT_NAME for an unknown export. This option has no error reply.
+    #[error("export name is not served here")]
     UnknownExport,
     /// EXPORT_NAME from a client with extended headers, which must use GO.
+    #[error("extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME")]
     ExtendedWithoutGo,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ClientFlags(flags) => write!(f, "unknown client flags: flags={flags:#x}"),
-            Self::OptionMagic(magic) => write!(f, "not an option: magic={magic:#x}"),
-            Self::NotFixed(option) => write!(f, "option without fixed newstyle: option={option}"),
-            Self::TooLong(bytes) => write!(f, "option too long: bytes={bytes} limit={DRAIN_MAX}"),
-            Self::TooMany => write!(f, "too many options: limit={OPTIONS_MAX}"),
-            Self::ExtendedWithoutGo => {
-                write!(f, "extended headers need NBD_OPT_GO, not NBD_OPT_EXPORT_NAME")
-            }
-            Self::UnknownExport => write!(f, "export name is not served here"),
-        }
-    }
 }
 
 #[derive(Debug)]

@@ -12,7 +12,6 @@ use crate::frontend::stream::buffer_area::{Area, Buffer, page_bytes};
 use spline_export::nbd::*;
 use spline_types::limits::REQUEST_BYTES_MAX;
 use spline_types::{BlockOp, ByteRange, Extent, Fault, Invalid};
-use std::fmt;
 use std::rc::Rc;
 
 /// Longest payload of a refused compact write that is skipped, bytes. A longer one ends the
@@ -140,23 +139,14 @@ pub enum Event {
 }
 
 /// Why a client is disconnected during transmission.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Violation {
     /// Bytes that are not a request.
+    #[error("not a request: magic={0:#x}")]
     Magic(u32),
     /// A payload that is too long to be skipped.
+    #[error("payload is too long: bytes={0} limit={REQUEST_BYTES_MAX}")]
     Payload(u64),
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Magic(magic) => write!(f, "not a request: magic={magic:#x}"),
-            Self::Payload(bytes) => {
-                write!(f, "payload is too long: bytes={bytes} limit={REQUEST_BYTES_MAX}")
-            }
-        }
-    }
 }
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use crate::metrics::{Families, Metrics};
 use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use spline_export::nvme::{Report, Subsystem};
-use spline_link::{FEATURE_RING, Header, Hello, Identity, Message, Mode, VersionRange};
+use spline_link::{FEATURE_RING, Header, Hello, Identity, Message};
 use spline_types::{BlockOp, ByteRange, Completion, Fault, OnUnavailable, VolumeName};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -209,14 +209,9 @@ impl Namespace {
 
     fn hello(&self, id: u64) -> Hello {
         Hello {
-            versions: VersionRange::OURS,
             features: FEATURE_RING,
-            mode: Mode::Open,
-            read_only: false,
-            force: false,
-            instance: random_instance(),
             identity: Identity::new(0, id),
-            volume: self.volume.clone(),
+            ..Hello::new(self.volume.clone(), random_instance())
         }
     }
 

@@ -135,17 +135,10 @@ pub(crate) fn config_space(export: &Export, queues: u16) -> ConfigSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_link::VolumeTraits;
     use spline_types::{BlockSize, Geometry};
 
     fn export(block_size: BlockSize) -> Export {
-        Export {
-            name: "disk0".into(),
-            description: String::new(),
-            geometry: Geometry { size: 1 << 40, block_size },
-            traits: VolumeTraits::default(),
-            read_only: false,
-        }
+        Export { geometry: Geometry { size: 1 << 40, block_size }, ..Export::new("disk0", 0) }
     }
 
     #[test]

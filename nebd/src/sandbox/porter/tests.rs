@@ -17,21 +17,11 @@ use std::os::unix::net::UnixListener;
 use std::thread::JoinHandle;
 
 fn grant(volume: &str) -> Grant {
-    let volume = volume.parse().expect("a name");
-    Grant { volume, read_only: false, shared: false, force: false, migrate: false, known: None }
+    Grant::to_write(volume.parse().expect("a name"))
 }
 
 fn hello(volume: &str) -> Hello {
-    Hello {
-        versions: VersionRange::OURS,
-        features: 0,
-        mode: Mode::Open,
-        read_only: false,
-        force: false,
-        instance: InstanceId(1),
-        identity: None,
-        volume: volume.parse().expect("a name"),
-    }
+    Hello::new(volume.parse().expect("a name"), InstanceId(1))
 }
 
 fn resumed(volume: &str, epoch: u64) -> Hello {

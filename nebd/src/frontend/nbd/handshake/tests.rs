@@ -2,17 +2,9 @@
 
 use super::*;
 use proptest::prelude::*;
-use spline_link::VolumeTraits;
-use spline_types::{BlockSize, Geometry};
 
 fn export() -> Export {
-    Export {
-        name: "disk0".into(),
-        description: "a disk".into(),
-        geometry: Geometry { size: 1 << 30, block_size: BlockSize::B4096 },
-        traits: VolumeTraits::default(),
-        read_only: false,
-    }
+    Export { description: "a disk".into(), ..Export::new("disk0", 1 << 30) }
 }
 
 fn option(option: u32, data: &[u8]) -> Vec<u8> {
@@ -75,6 +67,13 @@ fn kinds(replies: &[(u32, u32, Vec<u8>)]) -> Vec<u32> {
     replies.iter().map(|(_, kind, _)| *kind).collect()
 }
 
+/// Sends an option after which the handshake must go on. Returns the types of its replies.
+fn ask(machine: &mut Handshake, out: &mut SendQueue, number: u32, data: &[u8]) -> Vec<u32> {
+    let (step, replies) = feed(machine, out, &option(number, data));
+    assert_eq!(step, Step::NeedMore, "option {number}");
+    kinds(&replies)
+}
+
 #[test]
 fn go_tells_what_was_asked_for() {
     let (mut machine, mut out) = started(3);
@@ -94,10 +93,8 @@ fn go_tells_what_was_asked_for() {
 #[test]
 fn info_stays_in_the_handshake_and_unknown_names_are_told() {
     let (mut machine, mut out) = started(1);
-    let (step, replies) = feed(&mut machine, &mut out, &option(OPT_INFO, &info(b"disk0", &[])));
-    assert_eq!((step, kinds(&replies)), (Step::NeedMore, vec![REP_INFO, REP_ACK]));
-    let (step, replies) = feed(&mut machine, &mut out, &option(OPT_GO, &info(b"other", &[])));
-    assert_eq!((step, kinds(&replies)), (Step::NeedMore, vec![REP_ERR_UNKNOWN]));
+    assert_eq!(ask(&mut machine, &mut out, OPT_INFO, &info(b"disk0", &[])), [REP_INFO, REP_ACK]);
+    assert_eq!(ask(&mut machine, &mut out, OPT_GO, &info(b"other", &[])), [REP_ERR_UNKNOWN]);
     let (step, replies) = feed(&mut machine, &mut out, &option(OPT_LIST, b""));
     assert_eq!((step, kinds(&replies)), (Step::NeedMore, vec![REP_SERVER, REP_ACK]));
     assert_eq!(replies[0].2, b"\0\0\0\x05disk0a disk");
@@ -136,10 +133,7 @@ fn contexts_need_structured_replies_and_the_same_export() {
     let (mut machine, mut out) = started(3);
     let set = option(OPT_SET_META_CONTEXT, &contexts("disk0", &["x:y", "base:allocation"]));
     assert_eq!(kinds(&feed(&mut machine, &mut out, &set).1), [REP_ERR_INVALID]);
-    assert_eq!(
-        kinds(&feed(&mut machine, &mut out, &option(OPT_STRUCTURED_REPLY, b"")).1),
-        [REP_ACK]
-    );
+    assert_eq!(ask(&mut machine, &mut out, OPT_STRUCTURED_REPLY, b""), [REP_ACK]);
     let (_, replies) = feed(&mut machine, &mut out, &set);
     assert_eq!(kinds(&replies), [REP_META_CONTEXT, REP_ACK]);
     assert_eq!(replies[0].2, b"\0\0\0\x01base:allocation");
@@ -193,30 +187,25 @@ fn malformed_options_are_refused_and_the_client_may_go_on() {
     }
 
     for length in [0, 255, 256, 4096, 4097] {
-        let (step, replies) =
-            feed(&mut machine, &mut out, &option(OPT_INFO, &info(&vec![b'a'; length], &[])));
+        let answer = ask(&mut machine, &mut out, OPT_INFO, &info(&vec![b'a'; length], &[]));
         let expected = match length {
             0 => vec![REP_INFO, REP_ACK],
             4097 => vec![REP_ERR_INVALID],
             _ => vec![REP_ERR_UNKNOWN],
         };
-        assert_eq!((step, kinds(&replies)), (Step::NeedMore, expected), "name of {length} bytes");
+        assert_eq!(answer, expected, "name of {length} bytes");
     }
 
     let extra = [info(b"disk0", &[]), vec![0]].concat();
-    assert_eq!(kinds(&feed(&mut machine, &mut out, &option(OPT_GO, &extra)).1), [REP_ERR_INVALID]);
+    assert_eq!(ask(&mut machine, &mut out, OPT_GO, &extra), [REP_ERR_INVALID]);
 }
 
 #[test]
 fn an_unknown_option_is_unsupported_however_long_it_is() {
     let (mut machine, mut out) = started(3);
     for length in [0, OPTION_DATA_MAX] {
-        let (step, replies) = feed(&mut machine, &mut out, &option(77, &vec![9; length]));
-        assert_eq!(
-            (step, kinds(&replies)),
-            (Step::NeedMore, vec![REP_ERR_UNSUP]),
-            "length={length}"
-        );
+        let answer = ask(&mut machine, &mut out, 77, &vec![9; length]);
+        assert_eq!(answer, [REP_ERR_UNSUP], "length={length}");
     }
 
     let data = vec![9; 1 << 20];

@@ -12,8 +12,7 @@ use crate::metrics::Families;
 use prometheus_client::registry::Registry;
 use proptest::prelude::*;
 use spline_export::nbd::*;
-use spline_link::VolumeTraits;
-use spline_types::{BlockRequest, BlockSize, Completion, Fault, Geometry};
+use spline_types::{BlockRequest, Completion, Fault};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
@@ -37,13 +36,7 @@ fn message(magic: u32, flags: u16, kind: u16, numbers: &[u64]) -> Vec<u8> {
 impl Lab {
     fn asked(command: u16, flags: u16, offset: u64, length: u64) -> Self {
         let volume = Volume {
-            export: Export {
-                name: "a".into(),
-                description: String::new(),
-                geometry: Geometry { size: u64::MAX, block_size: BlockSize::B4096 },
-                traits: VolumeTraits::default(),
-                read_only: false,
-            },
+            export: Export::new("a", u64::MAX),
             inflight: Inflight::new(Limits::VOLUME),
             budget: Budget::default(),
             area: area_for(1).expect("memory"),

@@ -2,8 +2,6 @@
 
 use super::*;
 use proptest::prelude::*;
-use spline_link::VolumeTraits;
-use spline_types::{BlockSize, Geometry};
 
 const SIZE: u64 = 1 << 30;
 const ALL: Negotiated = Negotiated { style: Style::Structured, allocation: true };
@@ -18,13 +16,7 @@ fn area() -> Rc<Area> {
 }
 
 fn export() -> Export {
-    Export {
-        name: "disk0".into(),
-        description: String::new(),
-        geometry: Geometry { size: SIZE, block_size: BlockSize::B4096 },
-        traits: VolumeTraits::default(),
-        read_only: false,
-    }
+    Export::new("disk0", SIZE)
 }
 
 fn request(command: u16, flags: u16, offset: u64, length: u32) -> Vec<u8> {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::frontend::vhost::tests::front_end::send;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 const ACK: usize = 20;
@@ -11,21 +12,13 @@ fn pair() -> (OwnedFd, Connection) {
 }
 
 fn message(request: u32, payload: &[u8]) -> Vec<u8> {
-    let mut bytes: Vec<u8> =
-        [request, 1, payload.len() as u32].iter().flat_map(|word| word.to_ne_bytes()).collect();
-    bytes.extend(payload);
-    bytes
+    let head = [request, 1, payload.len() as u32].map(u32::to_ne_bytes);
+    [head.as_flattened(), payload].concat()
 }
 
 /// Sends bytes with `count` descriptors, all of them the writing end of one pipe.
 fn send_with(socket: &OwnedFd, bytes: &[u8], fd: &OwnedFd, count: usize) {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(64))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    let fds = vec![fd.as_fd(); count];
-    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)));
-    let sent = sendmsg(socket, &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL)
-        .expect("sends");
-    assert_eq!(sent, bytes.len());
+    send(socket.as_fd(), bytes, &vec![fd.as_fd(); count]);
 }
 
 fn write(socket: &OwnedFd, bytes: &[u8]) {

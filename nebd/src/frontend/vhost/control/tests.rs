@@ -1,40 +1,26 @@
 use super::*;
 use crate::backend::status_file::StatusFile;
 use crate::frontend::listener::Listener;
-use crate::frontend::vhost::memory::RegionLayout;
+use crate::frontend::vhost::tests::front_end::{
+    PATIENCE, doorbell, encode, file, is_readable, send,
+};
 use crate::frontend::vhost::tests::gateway::Gateway;
 use crate::frontend::vhost::virtqueue::QueueStart;
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, poll};
-use rustix::fs::MemfdFlags;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use spline_link::{Identity, LinkVersion, Mode, VolumeTraits};
 use spline_types::{BlockSize, Epoch, Geometry, OnUnavailable};
-use std::io::{IoSlice, Read};
-use std::mem::MaybeUninit;
-use std::os::fd::BorrowedFd;
+use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 
-/// Longest wait for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(20);
 /// How long to check that something does not happen.
 const GLANCE: Duration = Duration::from_millis(50);
 
 const USER: u64 = 0x7f00_0000_0000;
 const BYTES: u64 = 1 << 20;
-
-fn is_readable(fd: BorrowedFd<'_>, wait: Duration) -> bool {
-    let limit = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: wait.subsec_nanos().into() };
-    poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&limit)).expect("polls") > 0
-}
-
-fn eventfd() -> OwnedFd {
-    rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).expect("eventfd")
-}
 
 /// Control, with a test in place of the workers.
 struct Rig {
@@ -55,18 +41,12 @@ impl Rig {
         let path = dir.path().join("vhost.sock");
         let orders: Vec<_> =
             (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
-        let (reports, stop) = (Arc::new(Mailbox::new().expect("eventfd")), eventfd());
+        let (reports, stop) = (Arc::new(Mailbox::new().expect("eventfd")), doorbell());
         let (tell, serving) = channel();
         let families = Families::new(&mut Registry::default());
 
         let setup = Setup {
-            export: Export {
-                name: "disk0".into(),
-                description: String::new(),
-                geometry: Geometry { size: 0, block_size: BlockSize::B4096 },
-                traits: VolumeTraits::default(),
-                read_only: false,
-            },
+            export: Export::new("disk0", 0),
             device: VhostSettings {
                 socket: path.clone(),
                 queues: 4,
@@ -164,6 +144,15 @@ impl Rig {
         FakeFrontEnd(socket)
     }
 
+    /// A front-end whose queue the first worker was told to start.
+    fn connect_and_start(&self, queue: u64) -> FakeFrontEnd {
+        let mut front = self.connect();
+        front.agree();
+        front.start(queue);
+        self.start(0);
+        front
+    }
+
     fn end(self) -> anyhow::Result<()> {
         rustix::io::write(&self.stop, &1u64.to_ne_bytes()).expect("writes");
         self.thread.join().expect("does not panic")
@@ -175,19 +164,7 @@ struct FakeFrontEnd(UnixStream);
 
 impl FakeFrontEnd {
     fn send(&mut self, request: u32, flags: u32, words: &[u64], fd: Option<&OwnedFd>) {
-        let mut bytes: Vec<u8> = [request, flags, 8 * words.len() as u32]
-            .iter()
-            .flat_map(|word| word.to_ne_bytes())
-            .collect();
-        words.iter().for_each(|word| bytes.extend(word.to_ne_bytes()));
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        let fds: Vec<BorrowedFd<'_>> = fd.into_iter().map(AsFd::as_fd).collect();
-        if !fds.is_empty() {
-            assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)));
-        }
-        sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL)
-            .expect("sends");
+        send(self.0.as_fd(), &encode(request, flags, words), fd.map(AsFd::as_fd).as_slice());
     }
 
     fn reply(&mut self) -> (u32, Vec<u8>) {
@@ -215,21 +192,14 @@ impl FakeFrontEnd {
     fn agree(&mut self) {
         self.send(16, 1, &[crate::frontend::vhost::config_space::PROTOCOL_FEATURES], None);
         self.send(2, 1, &[1 << 32 | 1 << 30], None);
-        let memory = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
-        rustix::fs::ftruncate(&memory, BYTES).expect("grows");
-        let place = RegionLayout { guest_address: 0, length: BYTES, user_address: USER, offset: 0 };
-        self.send(
-            5,
-            1,
-            &[1, place.guest_address, place.length, place.user_address, place.offset],
-            Some(&memory),
-        );
+        // One region: guest address, length, address of the front-end, offset.
+        self.send(5, 1, &[1, 0, BYTES, USER, 0], Some(&file(BYTES)));
     }
 
     fn start(&mut self, queue: u64) {
         self.send(8, 1, &[queue | 16 << 32], None);
         self.send(9, 1, &[queue, USER, USER + 8192, USER + 4096, 0], None);
-        self.send(12, 1, &[queue], Some(&eventfd()));
+        self.send(12, 1, &[queue], Some(&doorbell()));
     }
 
     fn is_closed(&mut self) -> bool {
@@ -333,10 +303,7 @@ fn queues_go_to_their_workers_which_have_joined_before() {
 #[test]
 fn a_new_front_end_is_served_when_nothing_is_left_of_the_old() {
     let rig = Rig::open(2);
-    let mut old = rig.connect();
-    old.agree();
-    old.start(0);
-    rig.start(0);
+    let old = rig.connect_and_start(0);
     drop(old);
     assert!(matches!(rig.told(0)[..], [Order::Abandon]));
     let mut new = rig.connect();
@@ -359,10 +326,7 @@ fn a_new_front_end_is_served_when_nothing_is_left_of_the_old() {
 #[test]
 fn a_base_is_told_when_the_queue_is_drained() {
     let rig = Rig::open(1);
-    let mut front = rig.connect();
-    front.agree();
-    front.start(2);
-    rig.start(0);
+    let mut front = rig.connect_and_start(2);
     front.send(11, 1, &[2], None);
     front.send(17, 1, &[], None);
     assert!(matches!(rig.told(0)[..], [Order::Stop { queue: 2 }]));
@@ -377,10 +341,7 @@ fn a_base_is_told_when_the_queue_is_drained() {
 #[test]
 fn a_front_end_may_go_while_a_queue_is_drained() {
     let rig = Rig::open(1);
-    let mut front = rig.connect();
-    front.agree();
-    front.start(2);
-    rig.start(0);
+    let mut front = rig.connect_and_start(2);
     front.send(11, 1, &[2], None);
     rig.told(0);
     drop(front);
@@ -394,10 +355,7 @@ fn a_front_end_may_go_while_a_queue_is_drained() {
 #[test]
 fn an_acknowledgement_comes_when_the_workers_have_obeyed() {
     let rig = Rig::open(1);
-    let mut front = rig.connect();
-    front.agree();
-    front.start(0);
-    rig.start(0);
+    let mut front = rig.connect_and_start(0);
     front.send(18, 9, &[1 << 32], None);
     assert!(matches!(rig.told(0)[..], [Order::Enable { queue: 0, enabled: true }]));
     assert!(!is_readable(front.0.as_fd(), GLANCE));
@@ -463,10 +421,7 @@ fn a_lost_volume_is_wanted_back_by_the_next_front_end() {
 #[test]
 fn a_stop_gives_open_requests_a_moment() {
     let rig = Rig::open(1);
-    let mut front = rig.connect();
-    front.agree();
-    front.start(0);
-    rig.start(0);
+    let mut front = rig.connect_and_start(0);
     rustix::io::write(&rig.stop, &1u64.to_ne_bytes()).expect("writes");
     assert!(matches!(rig.told(0)[..], [Order::Stop { queue: 0 }]));
     assert!(!rig.thread.is_finished());

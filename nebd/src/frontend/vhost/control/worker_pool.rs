@@ -187,21 +187,13 @@ impl Member {
 mod tests {
     use super::*;
     use crate::frontend::vhost::mailbox::Doorbell;
-    use spline_link::{InstanceId, VersionRange};
+    use spline_link::InstanceId;
 
     fn worker_pool(workers: usize) -> (WorkerPool, Vec<Arc<Mailbox<Order>>>) {
         let boxes: Vec<_> =
             (0..workers).map(|_| Arc::new(Mailbox::new().expect("eventfd"))).collect();
-        let hello = Hello {
-            versions: VersionRange::OURS,
-            features: 0,
-            mode: Mode::Open,
-            read_only: false,
-            force: true,
-            instance: InstanceId(1),
-            identity: None,
-            volume: "disk0".parse().expect("a name"),
-        };
+        let mut hello = Hello::new("disk0".parse().expect("a name"), InstanceId(1));
+        hello.force = true;
         (WorkerPool::new(boxes.clone(), hello), boxes)
     }
 

@@ -1,12 +1,9 @@
 use super::*;
 use crate::frontend::vhost::memory::RegionLayout;
 use crate::frontend::vhost::message::decode;
+use crate::frontend::vhost::tests::front_end::{doorbell, encode, file};
 use crate::frontend::vhost::virtqueue::QueueStart;
 use proptest::prelude::*;
-use rustix::event::EventfdFlags;
-use rustix::fs::MemfdFlags;
-use spline_link::VolumeTraits;
-use spline_types::{BlockSize, Geometry};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
@@ -19,23 +16,7 @@ const MODERN: u64 = config_space::VERSION_1 | config_space::PROTOCOL;
 const SET_OWNER: u32 = 3;
 
 fn export() -> Export {
-    Export {
-        name: "disk0".into(),
-        description: String::new(),
-        geometry: Geometry { size: 1 << 30, block_size: BlockSize::B4096 },
-        traits: VolumeTraits::default(),
-        read_only: false,
-    }
-}
-
-fn file(bytes: u64) -> OwnedFd {
-    let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
-    rustix::fs::ftruncate(&fd, bytes).expect("grows");
-    fd
-}
-
-fn doorbell() -> OwnedFd {
-    rustix::event::eventfd(0, EventfdFlags::CLOEXEC).expect("eventfd")
+    Export::new("disk0", 1 << 30)
 }
 
 fn layout(page: u64, bytes: u64) -> RegionLayout {
@@ -646,11 +627,7 @@ proptest! {
         });
         for ((request, payload, brings), need_reply, pace) in messages {
             let flags = if need_reply { 9 } else { 1 };
-            let mut bytes: Vec<u8> = [request, flags, 8 * payload.len() as u32]
-                .iter()
-                .flat_map(|word| word.to_ne_bytes())
-                .collect();
-            payload.iter().for_each(|word| bytes.extend(word.to_ne_bytes()));
+            let bytes = encode(request, flags, &payload);
             let fds = match brings {
                 Attachments::Nothing => Vec::new(),
                 Attachments::Pipe => vec![writer.try_clone().expect("duplicates")],
@@ -695,12 +672,8 @@ fn a_migration_waits_for_held_queues() {
 fn a_front_end_that_reconnects_without_a_handshake_is_served() {
     let mut device = Device::fresh(false);
     device.does(Request::SetFeatures(MODERN));
-    device.does(Request::GetInflightFd(InflightLayout {
-        bytes: 0,
-        offset: 0,
-        queues: 4,
-        queue_size: SIZE,
-    }));
+    let command = InflightLayout { bytes: 0, offset: 0, queues: 4, queue_size: SIZE };
+    device.does(Request::GetInflightFd(command));
     // It waits for the acknowledgements that it negotiated with the earlier nebd.
     for device in [&mut device, &mut Device::fresh(false)] {
         let added =

@@ -127,6 +127,14 @@ fn run(cells: &mut CrashingMemory, mut open: Vec<u16>, steps: &[Step]) -> Vec<u1
     open
 }
 
+/// The heads that the next process finds in these bytes.
+fn recover(bytes: Vec<u8>) -> Vec<u16> {
+    let cells = CrashingMemory::new(bytes, usize::MAX);
+    let (used, mut recovered) = (cells.used(), Vec::new());
+    Tracker::new(cells, SIZE).recover(used, &mut recovered).expect("an honest record");
+    recovered
+}
+
 proptest! {
     /// `complete_once`: wherever the process dies, and however often, exactly the unanswered heads
     /// come back, oldest first.
@@ -144,11 +152,7 @@ proptest! {
             fetched_once.extend(open.iter().copied());
             bytes = cells.bytes.borrow().clone();
         }
-        let cells = CrashingMemory::new(bytes, usize::MAX);
-        let mut recovered = Vec::new();
-        Tracker::new(cells.clone(), SIZE)
-            .recover(cells.used(), &mut recovered)
-            .expect("an honest record");
+        let recovered = recover(bytes);
         prop_assert_eq!(&recovered, &open);
         prop_assert!(recovered.iter().all(|head| fetched_once.contains(head)));
     }
@@ -195,11 +199,7 @@ fn each_store_may_be_the_last() {
     for stores in 0..60 {
         let mut cells = CrashingMemory::new(vec![0; USED as usize + 2], stores);
         let open = run(&mut cells, Vec::new(), &steps);
-        let survivor = CrashingMemory::new(cells.bytes.borrow().clone(), usize::MAX);
-        let mut recovered = Vec::new();
-        Tracker::new(survivor.clone(), SIZE)
-            .recover(survivor.used(), &mut recovered)
-            .expect("an honest record");
+        let recovered = recover(cells.bytes.borrow().clone());
         assert_eq!(recovered, open, "died after {stores} stores");
         seen.insert(recovered);
     }

@@ -1,13 +1,9 @@
 use super::*;
+use crate::frontend::vhost::tests::front_end::doorbell;
 use proptest::prelude::*;
-use rustix::event::EventfdFlags;
-
-fn fd() -> OwnedFd {
-    rustix::event::eventfd(0, EventfdFlags::CLOEXEC).expect("eventfd")
-}
 
 fn fds(count: usize) -> Vec<OwnedFd> {
-    (0..count).map(|_| fd()).collect()
+    (0..count).map(|_| doorbell()).collect()
 }
 
 /// The bytes of a message with 32-bit words.
@@ -82,7 +78,7 @@ fn golden_bytes_of_replies() {
     );
 
     let layout = InflightLayout { bytes: 0x880, offset: 0, queues: 1, queue_size: 128 };
-    let (inflight, sent) = Reply::inflight(layout, fd()).encode();
+    let (inflight, sent) = Reply::inflight(layout, doorbell()).encode();
     assert!(sent.is_some());
     #[rustfmt::skip]
     assert_eq!(inflight, [
@@ -96,8 +92,7 @@ fn golden_bytes_of_replies() {
 #[test]
 fn headers_that_nothing_can_follow() {
     let parse = |request, flags, payload: u32| {
-        let bytes: Vec<u8> =
-            [request, flags, payload].iter().flat_map(|word: &u32| word.to_ne_bytes()).collect();
+        let bytes = [request, flags, payload].map(u32::to_ne_bytes).concat();
         Header::parse(bytes.first_chunk().expect("12 bytes"))
     };
     assert_eq!(parse(1, 0, 0), Err(MessageError::Version(0)));
@@ -238,8 +233,7 @@ proptest! {
         size in any::<u32>(),
     ) {
         let size = if honest_size { payload.len() as u32 } else { size };
-        let mut bytes: Vec<u8> =
-            [request, flags, size].iter().flat_map(|word| word.to_ne_bytes()).collect();
+        let mut bytes = [request, flags, size].map(u32::to_ne_bytes).concat();
         bytes.extend(payload);
         let _ = decode(&bytes, fds(descriptors));
     }

@@ -1,17 +1,10 @@
 use super::*;
 use crate::frontend::vhost::tests::driver::{BUFFERS, Driver};
 use proptest::prelude::*;
-use spline_link::VolumeTraits;
-use spline_types::{BlockSize, Geometry, Invalid};
+use spline_types::Invalid;
 
 fn export(read_only: bool) -> Export {
-    Export {
-        name: "disk".into(),
-        description: String::new(),
-        geometry: Geometry { size: 1 << 30, block_size: BlockSize::B4096 },
-        traits: VolumeTraits::default(),
-        read_only,
-    }
+    Export { read_only, ..Export::new("disk", 1 << 30) }
 }
 
 /// Splits `bytes` bytes at `address` into buffers at the given places.

@@ -2,9 +2,9 @@
 //! entries.
 
 use crate::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
+use crate::frontend::vhost::tests::front_end::file;
 use crate::frontend::vhost::virtqueue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
 use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
-use rustix::fs::MemfdFlags;
 use std::sync::Arc;
 
 /// First address for the guest.
@@ -32,11 +32,9 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) fn new(size: u16) -> Self {
-        let fd = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
-        rustix::fs::ftruncate(&fd, BYTES).expect("grows");
         let layout =
             RegionLayout { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
-        let memory = Arc::new(GuestMemory::map(vec![(layout, fd)]).expect("maps"));
+        let memory = Arc::new(GuestMemory::map(vec![(layout, file(BYTES))]).expect("maps"));
         Self { memory, size, offered: 0, seen: 0 }
     }
 
@@ -97,6 +95,10 @@ impl Driver {
         bytes
     }
 
+    fn get_u16(&self, address: u64) -> u16 {
+        u16::from_le_bytes(self.get(address, 2).try_into().expect("two bytes"))
+    }
+
     pub(crate) fn descriptor_bytes(address: u64, length: u32, flags: u16, next: u16) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&address.to_le_bytes());
@@ -146,19 +148,16 @@ impl Driver {
 
     /// The available index at which the device wants a notification.
     pub(crate) fn wanted(&self) -> u16 {
-        let bytes = self.get(BASE + RINGS.2 + 4 + 8 * u64::from(self.size), 2);
-        u16::from_le_bytes([bytes[0], bytes[1]])
+        self.get_u16(BASE + RINGS.2 + 4 + 8 * u64::from(self.size))
     }
 
     pub(crate) fn used_flags(&self) -> u16 {
-        let bytes = self.get(BASE + RINGS.2, 2);
-        u16::from_le_bytes([bytes[0], bytes[1]])
+        self.get_u16(BASE + RINGS.2)
     }
 
     /// The entries used since the last call: head and bytes written.
     pub(crate) fn used(&mut self) -> Vec<(u32, u32)> {
-        let index = self.get(BASE + RINGS.2 + 2, 2);
-        let index = u16::from_le_bytes([index[0], index[1]]);
+        let index = self.get_u16(BASE + RINGS.2 + 2);
         let mut new = Vec::new();
         while self.seen != index {
             let at = BASE + RINGS.2 + 4 + 8 * u64::from(self.seen % self.size);

@@ -1,12 +1,12 @@
 //! A gateway's end of a link, for tests. It says exactly what a test tells it to, when the test
 //! tells it to.
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use crate::frontend::vhost::tests::front_end::{PATIENCE, is_readable};
 use spline_link::ring::{GatewayRing, Piece, Position, RingAnswer, RingFds};
 use spline_link::shared_memory::SharedMemory;
 use spline_link::{
     Accepted, FEATURE_RING, HEADER_BYTES, Header, Hello, Identity, InstanceId, LinkVersion,
-    Message, Mode, Refusal, Refused, VersionRange, VolumeTraits, Welcome, fd_passing,
+    Message, Mode, Refusal, Refused, VolumeTraits, Welcome, fd_passing,
 };
 use spline_types::{
     BlockOp, BlockRequest, BlockSize, Completion, Epoch, Geometry, OnUnavailable, RequestId,
@@ -16,10 +16,6 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::time::Duration;
-
-/// Longest wait for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A gateway that listens.
 pub(crate) struct Gateway {
@@ -60,16 +56,8 @@ impl Gateway {
 
     /// The hello of a nebd with or without a ring.
     pub(crate) fn hello(ring: bool) -> Hello {
-        Hello {
-            versions: VersionRange::OURS,
-            features: if ring { FEATURE_RING } else { 0 },
-            mode: Mode::Open,
-            read_only: false,
-            force: false,
-            instance: InstanceId(1),
-            identity: None,
-            volume: "disk0".parse().expect("a name"),
-        }
+        let features = if ring { FEATURE_RING } else { 0 };
+        Hello { features, ..Hello::new("disk0".parse().expect("a name"), InstanceId(1)) }
     }
 
     /// Refuses new connections from now on.
@@ -117,9 +105,7 @@ impl Gateway {
 }
 
 fn await_readable(fd: BorrowedFd<'_>) {
-    let patience = Timespec { tv_sec: PATIENCE.as_secs() as i64, tv_nsec: 0 };
-    let mut fds = [PollFd::new(&fd, PollFlags::IN)];
-    assert!(poll(&mut fds, Some(&patience)).expect("polls") > 0, "waited too long for nebd");
+    assert!(is_readable(fd, PATIENCE), "waited too long for nebd");
 }
 
 impl RingEnd {
@@ -240,6 +226,12 @@ impl GatewayLink {
 
     pub(crate) fn done(&mut self, id: RequestId, data: &[u8]) {
         self.answer(id, Completion::Done(()), data);
+    }
+
+    /// Answers the next request, which returns no data.
+    pub(crate) fn finish_next(&mut self) {
+        let (request, _) = self.request();
+        self.done(request.id, &[]);
     }
 
     /// Withdraws a request, so that nebd must send it again.

@@ -6,8 +6,10 @@ use crate::frontend::vhost::tests::driver::{BASE, BUFFERS, BYTES, Driver, INDIRE
 use proptest::prelude::*;
 use std::os::fd::AsFd;
 
-fn lengths(segments: &[Segment]) -> Vec<u32> {
-    segments.iter().map(|segment| segment.length).collect()
+/// The head, and the lengths of the readable and of the writable segments.
+fn shape(chain: &Chain) -> (u16, Vec<u32>, Vec<u32>) {
+    let lengths = |segments: &[Segment]| segments.iter().map(|segment| segment.length).collect();
+    (chain.head, lengths(&chain.readable), lengths(&chain.writable))
 }
 
 #[test]
@@ -20,10 +22,7 @@ fn chains_come_out_as_they_were_put_in() {
     driver.chain(2, &[(BUFFERS, 16, false), (BUFFERS + 64, 100, false), (BUFFERS + 512, 7, true)]);
     driver.offer(2);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!(
-        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
-        (2, vec![16, 100], vec![7])
-    );
+    assert_eq!(shape(&chain), (2, vec![16, 100], vec![7]));
     assert_eq!((chain.readable_bytes, chain.writable_bytes, queue.open()), (116, 7, 1));
     assert_eq!(queue.fetch(&mut chain), Ok(false));
 
@@ -38,10 +37,7 @@ fn chains_come_out_as_they_were_put_in() {
     driver.describe(0, BUFFERS + 0x1001, table.len() as u32, INDIRECT, 0);
     driver.offer(0);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!(
-        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
-        (0, vec![16], vec![7])
-    );
+    assert_eq!(shape(&chain), (0, vec![16], vec![7]));
 
     queue.add_used(0, 1);
     queue.add_used(2, 8);
@@ -65,10 +61,7 @@ fn a_chain_may_end_in_an_indirect_table() {
     driver.describe(5, BUFFERS + 0x1000, 32, INDIRECT, 0);
     driver.offer(3);
     assert_eq!(queue.fetch(&mut chain), Ok(true));
-    assert_eq!(
-        (chain.head, lengths(&chain.readable), lengths(&chain.writable)),
-        (3, vec![16, 100], vec![7])
-    );
+    assert_eq!(shape(&chain), (3, vec![16, 100], vec![7]));
     assert_eq!((chain.readable_bytes, chain.writable_bytes), (116, 7));
 }
 

@@ -3,13 +3,13 @@
 use super::*;
 use crate::frontend::vhost::inflight_record::InflightRegion;
 use crate::frontend::vhost::tests::driver::{BUFFERS, Driver};
+use crate::frontend::vhost::tests::front_end::{PATIENCE, doorbell, is_readable};
 use crate::frontend::vhost::tests::gateway::{Gateway, GatewayLink};
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use spline_link::Message;
-use spline_link::{Identity, Mode, Refusal, VolumeTraits};
-use spline_types::{BlockOp, BlockSize, Epoch, Geometry, OnUnavailable, RequestId};
+use spline_link::{Identity, Mode, Refusal};
+use spline_types::{BlockOp, Epoch, OnUnavailable, RequestId};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -35,14 +35,8 @@ struct Setting {
     thread: Option<JoinHandle<()>>,
 }
 
-fn doorbell() -> OwnedFd {
-    eventfd(0, EventfdFlags::NONBLOCK).expect("eventfd")
-}
-
 fn await_ready(fd: BorrowedFd<'_>, what: &str) {
-    let mut fds = [PollFd::new(&fd, PollFlags::IN)];
-    let patience = Timespec { tv_sec: 20, tv_nsec: 0 };
-    assert!(poll(&mut fds, Some(&patience)).expect("polls") > 0, "waited too long for {what}");
+    assert!(is_readable(fd, PATIENCE), "waited too long for {what}");
 }
 
 impl Setting {
@@ -53,9 +47,12 @@ impl Setting {
         place
     }
 
-    fn welcome(&mut self, on_unavailable: OnUnavailable) {
-        (self.link, _) = self.gateway.accept(on_unavailable);
+    /// Accepts the next link. Returns the mode of its hello.
+    fn welcome(&mut self, on_unavailable: OnUnavailable) -> Mode {
+        let (link, mode) = self.gateway.accept(on_unavailable);
+        self.link = link;
         assert!(matches!(self.report(), Report::Accepted(_)));
+        mode
     }
 
     /// A worker whose gateway has not answered yet.
@@ -71,13 +68,7 @@ impl Setting {
         let setup = Setup {
             number: 0,
             gateway: gateway.path(),
-            export: Export {
-                name: "disk0".into(),
-                description: String::new(),
-                geometry: Geometry { size: 0, block_size: BlockSize::B4096 },
-                traits: VolumeTraits::default(),
-                read_only: false,
-            },
+            export: Export::new("disk0", 0),
             size: Arc::clone(&size),
             takeover: None,
             unflushed: Arc::default(),
@@ -158,24 +149,22 @@ impl Setting {
         at
     }
 
+    /// Offers a request with these buffers between its header and its status.
+    fn request(&mut self, head: u16, kind: u32, sector: u64, data: &[(u64, u32, bool)]) {
+        let header = (self.header(head, kind, sector), 16, false);
+        let status = (STATUS + u64::from(head), 1, true);
+        self.driver.chain(head, &[&[header][..], data, &[status]].concat());
+        self.kick_off(head);
+    }
+
     /// Offers a write of `length` bytes at `sector` from `BUFFERS + from`.
     fn write(&mut self, head: u16, sector: u64, from: u64, length: u32) {
-        let header = self.header(head, 1, sector);
-        let status = STATUS + u64::from(head);
-        self.driver.chain(
-            head,
-            &[(header, 16, false), (BUFFERS + from, length, false), (status, 1, true)],
-        );
-        self.kick_off(head);
+        self.request(head, 1, sector, &[(BUFFERS + from, length, false)]);
     }
 
     /// Offers a read of `length` bytes at `sector` to `BUFFERS + to`.
     fn read(&mut self, head: u16, sector: u64, to: u64, length: u32) {
-        let header = self.header(head, 0, sector);
-        let status = STATUS + u64::from(head);
-        self.driver
-            .chain(head, &[(header, 16, false), (BUFFERS + to, length, true), (status, 1, true)]);
-        self.kick_off(head);
+        self.request(head, 0, sector, &[(BUFFERS + to, length, true)]);
     }
 
     fn kick_off(&mut self, head: u16) {
@@ -197,6 +186,14 @@ impl Setting {
             await_ready(self.call.as_fd(), "a notification");
             let _ = rustix::io::read(&self.call, &mut [0; 8]);
         }
+    }
+
+    fn used_at_least(&mut self, count: usize) -> Vec<(u32, u32)> {
+        let mut used = Vec::new();
+        while used.len() < count {
+            used.extend(self.used());
+        }
+        used
     }
 }
 
@@ -248,8 +245,7 @@ fn a_guest_that_is_early_waits_until_the_volume_is_known() {
     }
     assert_eq!(place.driver.used(), [], "nobody can tell yet whether it is past the end");
     place.welcome(OnUnavailable::Wait);
-    let (request, _) = place.link.request();
-    place.link.done(request.id, &[]);
+    place.link.finish_next();
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 0));
 }
 
@@ -277,21 +273,14 @@ fn replay_before_new() {
     let first: Vec<_> = (0..2).map(|_| place.link.request().0).collect();
     place.link.hang_up();
     place.write(8, 2, 0, 512);
-    let (link, mode) = place.gateway.accept(OnUnavailable::Wait);
-    place.link = link;
-    assert_eq!(mode, Mode::Resume { epoch: Epoch::new(1) });
-    assert!(matches!(place.report(), Report::Accepted(_)));
+    assert_eq!(place.welcome(OnUnavailable::Wait), Mode::Resume { epoch: Epoch::new(1) });
     let again: Vec<_> = (0..3).map(|_| place.link.request()).collect();
     assert_eq!(again[..2].iter().map(|(request, _)| *request).collect::<Vec<_>>(), first);
     assert_eq!((&again[0].1[..], again[2].0.range.offset()), (&[1; 512][..], 1024));
     for (request, _) in &again {
         place.link.done(request.id, if request.op == BlockOp::Read { &[3; 512] } else { &[] });
     }
-    let mut used = place.used();
-    while used.len() < 3 {
-        used.extend(place.used());
-    }
-    assert_eq!(used, [(0, 1), (4, 513), (8, 1)]);
+    assert_eq!(place.used_at_least(3), [(0, 1), (4, 513), (8, 1)]);
 }
 
 #[test]
@@ -364,8 +353,7 @@ fn a_broken_queue_is_told_and_can_be_started_anew() {
     place.driver = Driver::new(64);
     place.start(None);
     place.write(0, 0, 0, 512);
-    let (request, _) = place.link.request();
-    place.link.done(request.id, &[]);
+    place.link.finish_next();
     assert_eq!(place.used(), [(0, 1)]);
 }
 
@@ -385,8 +373,7 @@ fn a_lost_volume_fails_requests_until_it_is_had_again() {
     assert_eq!(mode, Mode::Open);
     place.link = link;
     place.write(8, 0, 0, 512);
-    let (request, _) = place.link.request();
-    place.link.done(request.id, &[]);
+    place.link.finish_next();
     assert_eq!((place.used(), place.status(8)), (vec![(8, 1)], 0));
 }
 
@@ -426,11 +413,7 @@ fn a_worker_that_comes_after_another_carries_out_what_that_left() {
         next.link.done(request.id, &[]);
     }
 
-    let mut used = next.used();
-    while used.len() < 2 {
-        used.extend(next.used());
-    }
-    assert_eq!(used, [(8, 1), (4, 1)]);
+    assert_eq!(next.used_at_least(2), [(8, 1), (4, 1)]);
 }
 
 #[test]
@@ -457,8 +440,7 @@ fn a_worker_that_joins_a_served_volume_does_not_give_it_up() {
 
 #[test]
 fn a_guest_that_a_killed_process_did_not_notify_is_notified_at_the_start() {
-    let mut place = Setting::new(OnUnavailable::Wait);
-    place.start(None);
+    let place = Setting::serving();
     await_ready(place.call.as_fd(), "a notification");
 }
 
@@ -481,8 +463,7 @@ fn what_was_asked_before_another_had_the_volume_is_not_written_over_what_that_on
     place.start(Some(&region));
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 1), "fenced");
     place.write(4, 0, 0, 512);
-    let (request, _) = place.link.request();
-    place.link.done(request.id, &[]);
+    place.link.finish_next();
     assert_eq!((place.used(), place.status(4)), (vec![(4, 1)], 0));
 }
 
@@ -490,8 +471,7 @@ fn what_was_asked_before_another_had_the_volume_is_not_written_over_what_that_on
 fn a_chain_waits_a_moment_for_memory_that_was_taken_away() {
     let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
-    let (request, _) = place.link.request();
-    place.link.done(request.id, &[]);
+    place.link.finish_next();
     place.used();
     // This address is outside all memory. The queue breaks, but only after a while.
     place.driver.chain(4, &[(1 << 50, 16, false), (STATUS + 4, 1, true)]);
@@ -518,18 +498,11 @@ fn what_a_gateway_withdrew_is_sent_again_on_the_same_link() {
         assert_eq!((request.id, request.range.offset()), (id, 512 * u64::from(head as u16)));
         place.link.done(id, &[]);
     }
-    let mut used = place.used();
-    while used.len() < 2 {
-        used.extend(place.used());
-    }
-    assert_eq!(used, [(0, 1), (8, 1)]);
+    assert_eq!(place.used_at_least(2), [(0, 1), (8, 1)]);
 
     // The next link resumes the session of the gateway process that took over.
     place.link.hang_up();
-    let (link, mode) = place.gateway.accept(OnUnavailable::Wait);
-    place.link = link;
-    assert_eq!(mode, Mode::Resume { epoch: Epoch::new(9) });
-    assert!(matches!(place.report(), Report::Accepted(_)));
+    assert_eq!(place.welcome(OnUnavailable::Wait), Mode::Resume { epoch: Epoch::new(9) });
 }
 
 #[test]
@@ -537,8 +510,7 @@ fn memory_is_passed_on_once_and_taken_back_when_it_is_gone() {
     let mut place = Setting::serving();
     for head in [0, 4] {
         place.write(head, 0, 0, 512);
-        let (request, _) = place.link.request();
-        place.link.done(request.id, &[]);
+        place.link.finish_next();
         place.used();
     }
     assert_eq!(place.link.regions(), [0]);

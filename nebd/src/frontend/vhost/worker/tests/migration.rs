@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::frontend::vhost::memory::DirtyLog;
+use crate::frontend::vhost::tests::front_end::file;
 use crate::frontend::vhost::virtqueue::Rings;
 use spline_types::Completion;
 use std::fs::File;
@@ -28,10 +29,7 @@ impl Setting {
 
     /// Turns a new dirty log on. The used ring is logged as page 1.
     fn begin_log(&mut self) -> File {
-        let file = File::from(
-            rustix::fs::memfd_create("log", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"),
-        );
-        file.set_len(4096).expect("grows");
+        let file = File::from(file(4096));
         let log = DirtyLog::map(file.as_fd(), 0, 4096).expect("maps");
         let memory = Arc::new(self.driver.memory.with_log(Some(Arc::new(log))));
         let rings = vec![(0, Rings { used_log: Some(4096), ..self.driver.rings() })];
@@ -49,9 +47,7 @@ impl Setting {
     }
 
     fn offer_flush(&mut self, head: u16) {
-        let header = self.header(head, 4, 0);
-        self.driver.chain(head, &[(header, 16, false), (STATUS + u64::from(head), 1, true)]);
-        self.kick_off(head);
+        self.request(head, 4, 0, &[]);
     }
 }
 

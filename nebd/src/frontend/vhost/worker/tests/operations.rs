@@ -42,24 +42,20 @@ fn withdraw_and_handover(place: &mut Setting, id: RequestId) {
 impl Setting {
     /// Offers a request with data at `BUFFERS`, for eight sectors from sector 24 on.
     fn ask(&mut self, head: u16, (kind, flags, op): (u32, u32, BlockOp)) {
-        let header = self.header(head, kind, if op.carries_data() { 24 } else { 0 });
-        let status = (STATUS + u64::from(head), 1, true);
-        let header = (header, 16, false);
         match op {
-            BlockOp::Flush => self.driver.chain(head, &[header, status]),
-            BlockOp::Read => self.driver.chain(head, &[header, (BUFFERS, 4096, true), status]),
+            BlockOp::Flush => self.request(head, kind, 0, &[]),
+            BlockOp::Read => self.request(head, kind, 24, &[(BUFFERS, 4096, true)]),
             BlockOp::Write => {
                 self.driver.put(BUFFERS, &[5; 4096]);
-                self.driver.chain(head, &[header, (BUFFERS, 4096, false), status]);
+                self.request(head, kind, 24, &[(BUFFERS, 4096, false)]);
             }
             _ => {
                 let range =
                     [&24u64.to_le_bytes()[..], &8u32.to_le_bytes(), &flags.to_le_bytes()].concat();
                 self.driver.put(BUFFERS, &range);
-                self.driver.chain(head, &[header, (BUFFERS, 16, false), status]);
+                self.request(head, kind, 0, &[(BUFFERS, 16, false)]);
             }
         }
-        self.kick_off(head);
     }
 }
 
