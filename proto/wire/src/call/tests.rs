@@ -17,11 +17,13 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, addr)
 }
 
-async fn accepted(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
+async fn accept(listener: &TcpListener) -> Result<(FrameSender, FrameReceiver), WireError> {
     let (stream, _) = listener.accept().await.expect("accepts");
-    connection::accept(stream, &Identity::default(), Level::FIRST, Duration::from_secs(20))
-        .await
-        .expect("agrees")
+    connection::accept(stream, &Identity::default(), Level::FIRST, Duration::from_secs(20)).await
+}
+
+async fn accepted(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
+    accept(listener).await.expect("agrees")
 }
 
 async fn ask(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
@@ -41,6 +43,14 @@ async fn ask_until_sent(caller: &Caller, text: &'static str) -> Result<Frame, Ca
 
 fn reply_to(request: Frame) -> Frame {
     Frame { kind: Kind::ChunkReply, ..request }
+}
+
+/// Accepts a connection and answers its first request.
+async fn answer_one(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
+    let (sender, mut receiver) = accepted(listener).await;
+    let request = receiver.next().await.expect("fine").expect("a frame");
+    sender.send(reply_to(request)).await.expect("open");
+    (sender, receiver)
 }
 
 #[tokio::test]
@@ -76,9 +86,7 @@ async fn nobody_there_is_not_sent_and_one_that_comes_is_found() {
     assert!(matches!(ask(&caller, "a").await, Err(CallError::NotSent(_))));
     let listener = socket.listen(1).expect("listens");
     let server = tokio::spawn(async move {
-        let (sender, mut receiver) = accepted(&listener).await;
-        let request = receiver.next().await.expect("fine").expect("a frame");
-        sender.send(reply_to(request)).await.expect("open");
+        let (_sender, mut receiver) = answer_one(&listener).await;
         receiver.next().await.expect("clean end")
     });
     let reply = ask_until_sent(&caller, "b").await;
@@ -98,12 +106,7 @@ async fn a_connection_that_ends_loses_its_calls_and_the_next_call_connects_again
     };
     let (lost, ()) = tokio::join!(ask(&caller, "a"), server);
     assert!(matches!(lost, Err(CallError::Lost(_))), "{lost:?}");
-    let server = async {
-        let (sender, mut receiver) = accepted(&listener).await;
-        let request = receiver.next().await.expect("fine").expect("a frame");
-        sender.send(reply_to(request)).await.expect("open");
-        (sender, receiver)
-    };
+    let server = answer_one(&listener);
     let (reply, _kept) = tokio::join!(ask(&caller, "b"), server);
     assert_eq!(reply.expect("answered").meta, "b");
 }
@@ -120,12 +123,7 @@ async fn a_silent_peer_ends_in_the_deadline_and_a_dead_one_in_a_new_connection()
     assert_eq!(silent, Err(CallError::Deadline));
     // The ping is not answered either, so the link ends and a call that waits is lost.
     assert!(matches!(ask(&caller, "x").await, Err(CallError::Lost(_))));
-    let server = async {
-        let (sender, mut receiver) = accepted(&listener).await;
-        let request = receiver.next().await.expect("fine").expect("a frame");
-        sender.send(reply_to(request)).await.expect("open");
-        (sender, receiver)
-    };
+    let server = answer_one(&listener);
     let (_second, reply) = tokio::join!(server, ask_until_sent(&caller, "y"));
     assert_eq!(reply.expect("answered").meta, "y");
     drop(first);
@@ -215,15 +213,7 @@ async fn a_peer_that_does_not_answer_is_called_through_a_relay_until_it_does() {
     // The connections that were given up wait there too.
     tokio::spawn(async move {
         loop {
-            let (stream, _) = direct.accept().await.expect("accepts");
-            let accepted = connection::accept(
-                stream,
-                &Identity::default(),
-                Level::FIRST,
-                Duration::from_secs(20),
-            )
-            .await;
-            let Ok((sender, mut receiver)) = accepted else { continue };
+            let Ok((sender, mut receiver)) = accept(&direct).await else { continue };
             while let Ok(Some(request)) = receiver.next().await {
                 let _ = sender.send(reply_to(request)).await;
             }

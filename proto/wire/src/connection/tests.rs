@@ -43,6 +43,14 @@ fn frame(request: u64, meta: usize, payload: usize) -> Frame {
     Frame { kind: Kind::ChunkRequest, request, meta: fill(meta), payload }
 }
 
+/// The bytes of a frame on the wire.
+fn encoded(frame: &Frame) -> Vec<u8> {
+    let mut bytes = frame.header(NEWEST).expect("fits").to_vec();
+    bytes.extend(&frame.meta);
+    bytes.extend(frame.clone().into_payload());
+    bytes
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
@@ -90,10 +98,7 @@ proptest! {
             let (mut receiver, mut far) = receiver_of_raw(1 << 16).await;
             let mut stream = Vec::new();
             for request in 0..honest {
-                let frame = frame(request as u64, 10, 50);
-                stream.extend(frame.header(NEWEST).expect("fits"));
-                stream.extend(&frame.meta);
-                stream.extend(frame.into_payload());
+                stream.extend(encoded(&frame(request as u64, 10, 50)));
             }
             stream.truncate(stream.len().saturating_sub(cut));
             stream.extend(&bytes);
@@ -121,9 +126,7 @@ async fn a_damaged_payload_is_told_and_the_stream_goes_on() {
     far.write_all(&bad.header(NEWEST).expect("fits")).await.expect("room");
     far.write_all(&bad.meta).await.expect("room");
     far.write_all(&vec![0; 40_000]).await.expect("room");
-    far.write_all(&good.header(NEWEST).expect("fits")).await.expect("room");
-    far.write_all(&good.meta).await.expect("room");
-    far.write_all(&good.clone().into_payload()).await.expect("room");
+    far.write_all(&encoded(&good)).await.expect("room");
     assert!(matches!(receiver.next().await, Err(WireError::Payload { request: 1, .. })));
     assert_eq!(receiver.next().await.expect("in step"), Some(good));
 }
@@ -133,9 +136,7 @@ async fn an_end_inside_a_frame_is_an_error() {
     let whole = frame(1, 64, 40_000);
     for keep in [1, HEADER_BYTES, HEADER_BYTES + 64, HEADER_BYTES + 100] {
         let (mut receiver, mut far) = receiver_of_raw(1 << 20).await;
-        let mut bytes = whole.header(NEWEST).expect("fits").to_vec();
-        bytes.extend(&whole.meta);
-        bytes.extend(whole.clone().into_payload());
+        let bytes = encoded(&whole);
         far.write_all(&bytes[..keep]).await.expect("room");
         drop(far);
         assert!(matches!(receiver.next().await, Err(WireError::Truncated)), "keep={keep}");
@@ -146,9 +147,7 @@ async fn an_end_inside_a_frame_is_an_error() {
 async fn reading_can_be_cancelled_anywhere() {
     let (mut receiver, mut far) = receiver_of_raw(1 << 20).await;
     let whole = frame(1, 64, 40_000);
-    let mut bytes = whole.header(NEWEST).expect("fits").to_vec();
-    bytes.extend(&whole.meta);
-    bytes.extend(whole.clone().into_payload());
+    let bytes = encoded(&whole);
     let (first, rest) = bytes.split_at(20_000);
     for part in first.chunks(7_001) {
         far.write_all(part).await.expect("room");
@@ -219,8 +218,7 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
     let ((sender, receiver), (_, mut accepted)) =
         (connected.expect("is meant"), accepted.expect("is meant"));
     assert_eq!((receiver.peer(), accepted.peer()), (Some(&me), Some(&from)));
-    let frame =
-        Frame { kind: Kind::ChunkRequest, request: 1, meta: Bytes::new(), payload: Vec::new() };
+    let frame = frame(1, 0, 0);
     sender.send(frame.clone()).await.expect("open");
     assert_eq!(accepted.next().await.expect("sound"), Some(frame), "the greeting is not seen");
 
