@@ -55,6 +55,17 @@ impl Request {
         Self::Write { offset, pieces: vec![data] }
     }
 
+    /// A write in pieces of these lengths.
+    pub(crate) fn write_in_pieces(offset: u64, data: &[u8], lengths: &[usize]) -> Self {
+        let mut rest = data;
+        let pieces = lengths.iter().map(|length| {
+            let (piece, left) = rest.split_at(*length);
+            rest = left;
+            piece.to_vec()
+        });
+        Self::Write { offset, pieces: pieces.collect() }
+    }
+
     /// Bytes of memory that the request needs.
     pub fn payload(&self) -> usize {
         match self {

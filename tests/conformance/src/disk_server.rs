@@ -65,6 +65,16 @@ impl DiskServer {
         self.serve_as(bytes, false)
     }
 
+    /// Runs a test with one client of a new disk of `bytes`.
+    pub(crate) fn with_disk(
+        &self,
+        bytes: u64,
+        test: impl FnOnce(&mut dyn Disk) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let served = self.serve(bytes)?;
+        on(&served, || test(&mut *served.open()?))
+    }
+
     /// Creates and serves a read-only disk.
     ///
     /// # Errors

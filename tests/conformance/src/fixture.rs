@@ -7,8 +7,9 @@ use crate::raw::Raw;
 use crate::{MIB, pattern};
 use anyhow::{Context, bail, ensure};
 use spline_harness::{Export, Process, Rig, wait_until};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Size of the disk in bytes: larger than the largest request, so that a request can be too long
@@ -77,22 +78,10 @@ fn play_with(
     (0..2).try_for_each(|round| work(&mut bystander, round, read_only))?;
     let (sockets, peak) = (fixture.sockets()?, fixture.peak_kib()?);
 
-    let (stop, stopped) = mpsc::channel::<()>();
-    let thread = std::thread::spawn(move || -> anyhow::Result<Raw> {
-        let mut round = 1;
-        loop {
-            let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
-            round += 1;
-            work(&mut bystander, round, read_only).with_context(|| format!("round={round}"))?;
-            if last {
-                return Ok(bystander);
-            }
-        }
-    });
+    let bystander = Bystander::start(move |round| work(&mut bystander, round, read_only));
 
     let outcome = test(&fixture).and_then(|()| fixture.wait_until_quiet(sockets));
-    drop(stop);
-    let Ok(worked) = thread.join() else { bail!("the bystander panicked") };
+    let worked = bystander.stop();
 
     outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another connection was disturbed")?;
@@ -101,6 +90,56 @@ fn play_with(
     ensure!(grown <= growth_kib, "nebd grew: kib={grown} limit={growth_kib}");
     ensure!(!fixture.export.nebd.log()?.contains("panicked"), "{}", fixture.export.nebd.log_tail());
     Ok(())
+}
+
+/// The thread of a client that works during a test.
+pub(crate) struct Bystander {
+    stop: mpsc::Sender<()>,
+    thread: JoinHandle<anyhow::Result<()>>,
+}
+
+impl Bystander {
+    /// Calls `work` for each round, from the third one on.
+    pub(crate) fn start(mut work: impl FnMut(u64) -> anyhow::Result<()> + Send + 'static) -> Self {
+        let (stop, stopped) = mpsc::channel::<()>();
+        let thread = std::thread::spawn(move || -> anyhow::Result<()> {
+            let mut round = 1;
+            loop {
+                let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
+                round += 1;
+                work(round).with_context(|| format!("round={round}"))?;
+                if last {
+                    return Ok(());
+                }
+            }
+        });
+        Self { stop, thread }
+    }
+
+    /// Waits for one last round. Fails if any round has failed.
+    pub(crate) fn stop(self) -> anyhow::Result<()> {
+        drop(self.stop);
+        let Ok(worked) = self.thread.join() else { bail!("the bystander panicked") };
+        worked
+    }
+}
+
+/// The directory of nebd in /proc.
+pub(crate) fn proc_dir(nebd: &Process) -> anyhow::Result<PathBuf> {
+    Ok(format!("/proc/{}", nebd.id().context("nebd does not run")?).into())
+}
+
+/// What each descriptor of nebd refers to.
+pub(crate) fn open_files(nebd: &Process) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(proc_dir(nebd)?.join("fd"))?;
+    Ok(entries.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok()).collect())
+}
+
+/// A figure of nebd's memory, KiB. `label` starts its line in the status file.
+pub(crate) fn memory_kib(nebd: &Process, label: &str) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(proc_dir(nebd)?.join("status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(label));
+    Ok(line.with_context(|| format!("no {label}"))?.trim().trim_end_matches(" kB").parse()?)
 }
 
 /// One round of the other client: writes a block of its part and reads it again.
@@ -130,14 +169,8 @@ impl Fixture {
     }
 
     /// The gateway of the disk. A test can suspend it, so that requests stay in flight.
-    ///
-    /// # Errors
-    /// If the disk does not come from this fixture, which does not happen.
-    pub fn gateway(&self) -> anyhow::Result<&Process> {
-        match &self.rig {
-            Rig::File { gateway, .. } => Ok(gateway),
-            Rig::Cluster(_) => bail!("the fixture is on files"),
-        }
+    pub fn gateway(&self) -> &Process {
+        self.rig.gateway()
     }
 
     /// Checks that a new connection works, so that the bad input has not damaged the export.
@@ -155,10 +188,8 @@ impl Fixture {
 
     /// Number of nebd's open sockets.
     fn sockets(&self) -> anyhow::Result<usize> {
-        let dir = format!("/proc/{}/fd", self.nebd_id()?);
-        let links = std::fs::read_dir(&dir)?
-            .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-        Ok(links.filter(|to| to.to_string_lossy().starts_with("socket:")).count())
+        let files = open_files(&self.export.nebd)?;
+        Ok(files.iter().filter(|to| to.to_string_lossy().starts_with("socket:")).count())
     }
 
     /// Waits until nebd has closed all sockets of the test.
@@ -172,13 +203,6 @@ impl Fixture {
 
     /// The highest memory use of nebd so far, KiB (VmHWM).
     fn peak_kib(&self) -> anyhow::Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.nebd_id()?))?;
-        let line =
-            status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
-        Ok(line.trim().trim_end_matches(" kB").parse()?)
-    }
-
-    fn nebd_id(&self) -> anyhow::Result<u32> {
-        self.export.nebd.id().context("nebd does not run")
+        memory_kib(&self.export.nebd, "VmHWM:")
     }
 }

@@ -130,6 +130,21 @@ pub fn range(sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
     [&sector.to_le_bytes()[..], &sectors.to_le_bytes(), &flags.to_le_bytes()].concat()
 }
 
+/// A read, with one piece each for header, data and status.
+pub fn read_request(sector: u64, bytes: u32) -> [Piece; 3] {
+    [Piece::Out(header(kind::IN, sector)), Piece::In(bytes), Piece::In(1)]
+}
+
+/// A write, with one piece each for header, data and status.
+pub fn write_request(sector: u64, data: Vec<u8>) -> [Piece; 3] {
+    [Piece::Out(header(kind::OUT, sector)), Piece::Out(data), Piece::In(1)]
+}
+
+/// A discard or a zeroing of one range.
+pub fn range_request(kind: u32, sector: u64, sectors: u32, flags: u32) -> [Piece; 3] {
+    [Piece::Out(header(kind, 0)), Piece::Out(range(sector, sectors, flags)), Piece::In(1)]
+}
+
 /// A guest. Dropping it closes its connection.
 pub struct Guest {
     /// Its memory.
@@ -301,12 +316,7 @@ impl Guest {
         let buffers = self.allocate(pieces)?;
         let writes = |at: usize| if matches!(pieces[at], Piece::In(_)) { WRITE } else { 0 };
         let parts: Vec<Desc> = (buffers.iter().enumerate())
-            .map(|(at, (address, length))| Desc {
-                address: *address,
-                length: *length,
-                flags: writes(at),
-                next: 0,
-            })
+            .map(|(at, &(address, length))| Desc { address, length, flags: writes(at), next: 0 })
             .collect();
         let head = self.rings[queue].chain(&self.memory, &parts)?;
         Ok(Chain { head, pieces: buffers })
@@ -348,6 +358,20 @@ impl Guest {
         let chain = self.describe(queue, pieces)?;
         self.offer(queue, chain.head)?;
         Ok(chain)
+    }
+
+    /// Offers a request on the first queue whose data is in these buffers, wherever they are.
+    /// Returns the address of its status.
+    ///
+    /// # Errors
+    /// If there is not enough memory.
+    pub fn ask_with(&mut self, header: Vec<u8>, data: &[Desc]) -> anyhow::Result<u64> {
+        let ends = self.allocate(&[Piece::Out(header), Piece::In(1)])?;
+        let first = Desc { address: ends[0].0, length: ends[0].1, flags: 0, next: 0 };
+        let last = Desc { address: ends[1].0, length: 1, flags: WRITE, next: 0 };
+        let head = self.rings[0].chain(&self.memory, &[&[first][..], data, &[last]].concat())?;
+        self.offer(0, head)?;
+        Ok(last.address)
     }
 
     /// The next answer in a queue: its head, and how many bytes the device claims to have written.
@@ -396,10 +420,7 @@ impl Guest {
     /// # Errors
     /// If it fails.
     pub fn write(&mut self, sector: u64, data: &[u8]) -> anyhow::Result<()> {
-        self.expect(
-            &[Piece::Out(header(kind::OUT, sector)), Piece::Out(data.to_vec()), Piece::In(1)],
-            OK,
-        )
+        self.expect(&write_request(sector, data.to_vec()), OK)
     }
 
     /// Reads data, which must succeed.
@@ -407,8 +428,7 @@ impl Guest {
     /// # Errors
     /// If it fails.
     pub fn read(&mut self, sector: u64, bytes: u32) -> anyhow::Result<Vec<u8>> {
-        let chain =
-            self.ask(0, &[Piece::Out(header(kind::IN, sector)), Piece::In(bytes), Piece::In(1)])?;
+        let chain = self.ask(0, &read_request(sector, bytes))?;
         let (_, written) = self.used(0)?;
         let status = self.memory.read(chain.status(), 1)?[0];
         ensure!(status == OK, "read failed: sector={sector} bytes={bytes} status={status}");
@@ -451,8 +471,7 @@ impl Guest {
         self.inflight = None;
         self.record()?;
         self.start_queue(queue)?;
-        let pieces = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
-        let status = self.status(queue, &pieces)?;
+        let status = self.status(queue, &read_request(0, 512))?;
         ensure!(status == OK, "a queue that was made anew does not serve: status={status}");
         Ok(())
     }
@@ -485,6 +504,16 @@ impl Guest {
         // in-flight flag.
         let flags = bytes[16..].chunks_exact(16).take(usize::from(area.queue_size));
         Ok((0..).zip(flags).filter(|(_, state)| state[0] == 1).map(|(head, _)| head).collect())
+    }
+
+    /// Waits until this many requests are in the in-flight record of the first queue.
+    ///
+    /// # Errors
+    /// If the device does not fetch them.
+    pub fn wait_until_fetched(&self, count: usize) -> anyhow::Result<()> {
+        spline_harness::wait_until("the requests to be fetched", PATIENCE, || {
+            Ok((self.recorded(0)?.len() == count).then_some(()))
+        })
     }
 
     /// Sends a message that the device must refuse, with an error or by closing the connection.

@@ -399,12 +399,8 @@ impl Raw {
     ///
     /// # Errors
     /// If the export is refused, or does not report its block sizes.
-    pub fn go_with_block_size(
-        &mut self,
-        name: &[u8],
-        wanted: &[u16],
-    ) -> anyhow::Result<(u64, u16, u32)> {
-        self.send(&option(opt::GO, &info_data(name, wanted)))?;
+    pub fn go_with_block_size(&mut self, name: &[u8]) -> anyhow::Result<(u64, u16, u32)> {
+        self.send(&option(opt::GO, &info_data(name, &[INFO_BLOCK_SIZE])))?;
         let replies = self.replies(opt::GO)?;
         let said = |kind: u8| replies.iter().find_map(|reply| reply.data.strip_prefix(&[0, kind]));
         let (size, flags) =
@@ -458,6 +454,17 @@ impl Raw {
         let length = u32::from_be_bytes(self.number()?);
         ensure!(length <= (32 << 20) + 8, "chunk is too long: bytes={length}");
         Ok(Chunk { done: flags == 1, kind, cookie, data: self.bytes(length as usize)? })
+    }
+
+    /// Sends a request without data, and returns its structured reply.
+    ///
+    /// # Errors
+    /// If the reply is not one chunk with the request's cookie.
+    pub fn only_chunk(&mut self, command: (u16, u16), range: (u64, u32)) -> anyhow::Result<Chunk> {
+        let cookie = self.ask(command, range, &[])?;
+        let chunk = self.chunk()?;
+        ensure!(chunk.done && chunk.cookie == cookie, "{chunk:?}");
+        Ok(chunk)
     }
 
     /// Sends a request and checks the error number of its simple reply. The caller must read the

@@ -1,13 +1,11 @@
 //! A discarded range reads as zeros and can be written again. The data around it does not change.
 
 use crate::disk::Request;
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(64 * MIB)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(64 * MIB, |disk| {
         let mut content = pattern(1, 0, 34 << 20);
         for (at, piece) in content.chunks(MIB as usize).enumerate() {
             disk.write(at as u64 * MIB, piece.to_vec())?;

@@ -1,13 +1,11 @@
 //! Flushes succeed without writes, after writes, and between them.
 
 use crate::disk::Request;
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(64 * MIB)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(64 * MIB, |disk| {
         disk.succeed(Request::Flush)?;
         disk.write(0, pattern(1, 0, 4096))?;
         disk.succeed(Request::Flush)?;

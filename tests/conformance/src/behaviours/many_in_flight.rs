@@ -1,15 +1,13 @@
 //! More requests in flight than a queue holds: each is answered once, with its own data.
 
 use crate::disk::{Request, same};
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 const REQUESTS: u64 = 400;
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(64 * MIB)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(64 * MIB, |disk| {
         // Not in the order of the disk, and with different lengths.
         let place_of = |number: u64| (number * 37 % REQUESTS * 16_384, 512usize << (number % 6));
         let data_of = |number: u64, round: u64| {

@@ -2,15 +2,13 @@
 //! continue.
 
 use crate::disk::Request;
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 const DISK: u64 = 8 * MIB;
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(DISK)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(DISK, |disk| {
         let last = pattern(1, DISK - 4096, 4096);
         disk.write(DISK - 4096, last.clone())?;
         for (offset, length) in [

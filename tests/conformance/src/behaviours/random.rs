@@ -71,16 +71,7 @@ fn request(random: &mut StdRng, offset: u64, length: u64) -> Request {
         0..4 => Request::Read { offset, pieces: pieces(random, length) },
         4..8 => {
             let data = pattern(random.random(), offset, length as usize);
-            let mut rest = &data[..];
-            let mut cut = |length| {
-                let (piece, left) = rest.split_at(length);
-                rest = left;
-                piece.to_vec()
-            };
-            Request::Write {
-                offset,
-                pieces: pieces(random, length).into_iter().map(&mut cut).collect(),
-            }
+            Request::write_in_pieces(offset, &data, &pieces(random, length))
         }
         8 if random.random() => Request::Discard { offset, length },
         8 => Request::Flush,

@@ -2,11 +2,10 @@
 //! as many as the device accepts.
 
 use crate::disk::{Request, same};
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(64 * MIB)?;
     let mut shapes: Vec<Vec<usize>> = vec![
         vec![512],
         vec![1, 511],
@@ -24,19 +23,11 @@ pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
     shapes.push(vec![512; 120]);
     shapes.push((0..120).map(|piece| if piece % 2 == 0 { 500 } else { 524 }).collect());
 
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(64 * MIB, |disk| {
         for (number, shape) in shapes.iter().enumerate() {
             let offset = number as u64 * 2 * MIB + 512;
             let data = pattern(number as u64, offset, shape.iter().sum());
-            let mut rest = &data[..];
-            let pieces = shape.iter().map(|length| {
-                let (piece, left) = rest.split_at(*length);
-                rest = left;
-                piece.to_vec()
-            });
-            let write = Request::Write { offset, pieces: pieces.collect() };
-            disk.succeed(write)?;
+            disk.succeed(Request::write_in_pieces(offset, &data, shape))?;
             disk.holds(offset, &data)?;
             let mut reversed = shape.clone();
             reversed.reverse();

@@ -2,7 +2,7 @@
 //! their own bytes.
 
 use crate::disk::Disk;
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 const DISK: u64 = 64 * MIB;
@@ -10,9 +10,7 @@ const DISK: u64 = 64 * MIB;
 const AROUND: u64 = 8192;
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(DISK)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(DISK, |disk| {
         for (number, length) in
             [512, 1024, 2560, 4096, 4608, 16 << 10, 66_048, 1 << 20].into_iter().enumerate()
         {
@@ -26,7 +24,7 @@ pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
                 16 * MIB - length / 1024 * 512 - 512,
                 DISK - length,
             ] {
-                untouched_around(&mut *disk, number as u64, at, length)?;
+                untouched_around(disk, number as u64, at, length)?;
             }
         }
         Ok(())

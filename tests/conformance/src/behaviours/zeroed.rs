@@ -2,13 +2,11 @@
 //! change.
 
 use crate::disk::Request;
-use crate::disk_server::{DiskServer, on};
+use crate::disk_server::DiskServer;
 use crate::{MIB, pattern};
 
 pub(super) fn check(server: &DiskServer) -> anyhow::Result<()> {
-    let served = server.serve(64 * MIB)?;
-    on(&served, || {
-        let mut disk = served.open()?;
+    server.with_disk(64 * MIB, |disk| {
         for (round, unmap) in [(0, false), (1, true)] {
             let base = round * 32 * MIB;
             let mut content = pattern(round, base, 18 << 20);

@@ -1,7 +1,7 @@
 //! The NBD client: one connection for each queue.
 
 use super::{Answer, Disk, DiskProperties, Request};
-use crate::raw::{INFO_BLOCK_SIZE, Raw};
+use crate::raw::Raw;
 use anyhow::{Context, ensure};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
 use std::path::Path;
@@ -27,8 +27,7 @@ impl NbdDisk {
     /// If the export is refused.
     pub fn open(socket: &Path, export: &str, queues: usize) -> anyhow::Result<Self> {
         let mut raw = Raw::haggling(socket)?;
-        let (size, flags, block_size) =
-            raw.go_with_block_size(export.as_bytes(), &[INFO_BLOCK_SIZE])?;
+        let (size, flags, block_size) = raw.go_with_block_size(export.as_bytes())?;
         drop(raw);
         let properties = DiskProperties {
             size,

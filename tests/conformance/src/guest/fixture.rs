@@ -3,14 +3,14 @@
 //!
 //! Called by the tests of bad guests and bad messages. Must never know: what is bad about a guest.
 
-use super::{Guest, OK, Piece, Setup, header, kind};
+use super::{Guest, OK, Setup, read_request};
+use crate::fixture::{Bystander, memory_kib, open_files, proc_dir};
 use crate::raw;
 use crate::{MIB, pattern};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Process, Rig, VhostExport, nbd, wait_until};
 use std::path::Path;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 /// Size of the disk in bytes.
@@ -21,8 +21,6 @@ pub const SECTORS: u64 = DISK / 512;
 const PROBE: u64 = 64;
 /// How much memory nebd may use for a bad guest, KiB: buffers and fragmentation.
 const GROWTH_KIB: u64 = 8 << 10;
-/// Pause between two rounds of the neighbour, so that the test gets processor time.
-const PAUSE: Duration = Duration::from_millis(1);
 /// Most additional threads. Some end a while after their work: those of the log after repeated
 /// messages, and those of nebd and io_uring for slow operations on a disk.
 const PASSING: [&str; 3] = ["repeats", "file-io", "iou-wrk"];
@@ -93,24 +91,12 @@ fn play_on(
     (0..2).try_for_each(|_| fixture.warm_up(shown))?;
     let (held, memory) = (fixture.settled()?, fixture.own_kib()?);
 
-    let (stop, stopped) = mpsc::channel::<()>();
-    let neighbour = std::thread::spawn(move || -> anyhow::Result<()> {
-        let mut round = 1;
-        loop {
-            let last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
-            round += 1;
-            work(&mut bystander, round).with_context(|| format!("round={round}"))?;
-            if last {
-                return Ok(());
-            }
-        }
-    });
+    let neighbour = Bystander::start(move |round| work(&mut bystander, round));
 
     let outcome = test(&mut fixture)
         .and_then(|()| fixture.works(shown.read_only).context("a good guest that comes afterwards"))
         .and_then(|()| fixture.wait_until_held(held));
-    drop(stop);
-    let Ok(worked) = neighbour.join() else { bail!("the neighbour panicked") };
+    let worked = neighbour.stop();
 
     outcome.with_context(|| fixture.export.nebd.log_tail())?;
     worked.context("another export was disturbed")?;
@@ -146,7 +132,7 @@ impl Fixture {
     /// A guest that uses all queues.
     fn warm_up(&self, shown: DeviceOptions) -> anyhow::Result<()> {
         let mut guest = self.guest_as(Setup { queues: shown.queues, ..Setup::default() })?;
-        let read = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
+        let read = read_request(0, 512);
         for queue in 0..usize::from(shown.queues) {
             ensure!(guest.status(queue, &read)? == OK, "queue={queue}");
         }
@@ -177,6 +163,22 @@ impl Fixture {
     /// If it is not served.
     pub fn guest(&self) -> anyhow::Result<Guest> {
         Guest::usual(self.socket())
+    }
+
+    /// A guest with one queue that has negotiated features, and done nothing else.
+    ///
+    /// # Errors
+    /// If it is not served.
+    pub fn greeted(&self) -> anyhow::Result<Guest> {
+        Guest::greeted(self.socket(), Setup::default())
+    }
+
+    /// A guest with one queue and an in-flight record.
+    ///
+    /// # Errors
+    /// If it is not served.
+    pub fn recording_guest(&self) -> anyhow::Result<Guest> {
+        self.guest_as(Setup { inflight: true, ..Setup::default() })
     }
 
     /// A guest with other options.
@@ -223,18 +225,14 @@ impl Fixture {
         guest.repair(0)
     }
 
-    fn nebd_id(&self) -> anyhow::Result<u32> {
-        self.export.nebd.id().context("nebd does not run")
-    }
-
     fn held(&self) -> anyhow::Result<Resources> {
-        let process = format!("/proc/{}", self.nebd_id()?);
-        let threads = std::fs::read_dir(format!("{process}/task"))?.flatten().filter(|thread| {
+        let process = proc_dir(&self.export.nebd)?;
+        let threads = std::fs::read_dir(process.join("task"))?.flatten().filter(|thread| {
             let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
             !PASSING.iter().any(|passing| name.starts_with(passing))
         });
         Ok(Resources {
-            descriptors: std::fs::read_dir(format!("{process}/fd"))?.count(),
+            descriptors: std::fs::read_dir(process.join("fd"))?.count(),
             threads: threads.count(),
         })
     }
@@ -255,20 +253,10 @@ impl Fixture {
     fn wait_until_held(&self, before: Resources) -> anyhow::Result<()> {
         wait_until("nebd to close what the guest left", LIMIT, || {
             let now = self.held()?;
-            let listed = || -> Vec<String> {
-                let Ok(id) = self.nebd_id() else { return Vec::new() };
-                let entries =
-                    std::fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
-                entries
-                    .filter_map(|entry| {
-                        Some(std::fs::read_link(entry.path()).ok()?.display().to_string())
-                    })
-                    .collect()
-            };
             ensure!(
                 now.descriptors <= before.descriptors && now.threads <= before.threads,
                 "now={now:?} before={before:?} descriptors={:?}",
-                listed()
+                open_files(&self.export.nebd).unwrap_or_default()
             );
             Ok(Some(()))
         })
@@ -276,10 +264,7 @@ impl Fixture {
 
     /// Private memory of nebd, KiB. Memory that it shares with the guest does not count.
     fn own_kib(&self) -> anyhow::Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.nebd_id()?))?;
-        let line =
-            status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
-        Ok(line.trim().trim_end_matches(" kB").parse()?)
+        memory_kib(&self.export.nebd, "RssAnon:")
     }
 
     /// A connection to the neighbour's export, for single bytes.

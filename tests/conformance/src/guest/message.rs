@@ -132,13 +132,7 @@ impl Raw {
         let mut sent =
             sendmsg(&self.stream, &[IoSlice::new(bytes)], &mut beside, SendFlags::NOSIGNAL)?;
         while sent < bytes.len() {
-            let mut nothing = SendAncillaryBuffer::new(&mut []);
-            sent += sendmsg(
-                &self.stream,
-                &[IoSlice::new(&bytes[sent..])],
-                &mut nothing,
-                SendFlags::NOSIGNAL,
-            )?;
+            sent += rustix::net::send(&self.stream, &bytes[sent..], SendFlags::NOSIGNAL)?;
         }
         Ok(())
     }
@@ -161,7 +155,7 @@ impl Raw {
         body: &[u8],
         fds: &[BorrowedFd<'_>],
     ) -> anyhow::Result<Vec<u8>> {
-        self.send(&message(request, PLAIN, body), fds)?;
+        self.say(request, body, fds)?;
         self.reply(request)
     }
 

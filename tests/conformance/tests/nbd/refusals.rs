@@ -4,6 +4,7 @@ use anyhow::ensure;
 use spline_conformance::MIB;
 use spline_harness::Rig;
 use spline_harness::nbd::{Connection, Kind, errno};
+use std::ffi::OsString;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -60,21 +61,14 @@ fn a_volume_that_is_not_there() -> anyhow::Result<()> {
     let gateway = cluster.gateway_socket();
     let nebd = spline_harness::binaries::find("spline-nebd")?;
     let socket = cluster.dir().join("none.sock");
-    let mut process = spline_harness::Process::new(
-        "nebd-none",
-        nebd,
-        vec![
-            "--volume".into(),
-            "none".into(),
-            "--gateway-socket".into(),
-            gateway.into(),
-            "--listen-unix".into(),
-            socket.clone().into(),
-            "--runtime-dir".into(),
-            cluster.dir().into(),
-        ],
-        cluster.dir(),
-    );
+    let arguments: [(&str, OsString); 4] = [
+        ("--volume", "none".into()),
+        ("--gateway-socket", gateway.into()),
+        ("--listen-unix", socket.clone().into()),
+        ("--runtime-dir", cluster.dir().into()),
+    ];
+    let arguments = arguments.into_iter().flat_map(|(flag, value)| [flag.into(), value]).collect();
+    let mut process = spline_harness::Process::new("nebd-none", nebd, arguments, cluster.dir());
     process.start()?;
 
     // nebd may refuse to start, or refuse clients, but must not show a disk.

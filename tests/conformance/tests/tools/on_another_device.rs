@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::{
-    Guest, IOERR, OK, Piece, Setup, UNSUPP, feature, header, kind, range,
+    Guest, IOERR, OK, Piece, Setup, UNSUPP, feature, header, kind, range_request, read_request,
 };
 use spline_conformance::{MIB, pattern};
 use spline_harness::storage_daemon::DaemonOptions;
@@ -36,16 +36,10 @@ fn is_a_guest_as_others_are() -> anyhow::Result<()> {
         guest.expect(&pieces.concat(), OK)?;
         ensure!(guest.read(1, 512)? == [9; 512]);
         guest.expect(&[Piece::Out(header(99, 0)), Piece::In(1)], UNSUPP)?;
-        guest.expect(&[Piece::Out(header(kind::IN, 2048)), Piece::In(512), Piece::In(1)], IOERR)?;
-        guest.expect(
-            &[Piece::Out(header(kind::DISCARD, 0)), Piece::Out(range(0, 8, 0)), Piece::In(1)],
-            OK,
-        )?;
+        guest.expect(&read_request(2048, 512), IOERR)?;
+        guest.expect(&range_request(kind::DISCARD, 0, 8, 0), OK)?;
         guest.expect(&[Piece::Out(header(kind::FLUSH, 0)), Piece::In(1)], OK)?;
-        ensure!(
-            guest.status(1, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?
-                == OK
-        );
+        ensure!(guest.status(1, &read_request(0, 512))? == OK);
         ensure!(guest.config(0, 8)? == (MIB / 512).to_le_bytes());
     }
     Ok(())

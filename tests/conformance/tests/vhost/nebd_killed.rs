@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
 use spline_conformance::guest::{
-    Chain, Guest, OK, PATIENCE, Piece, Setup, UNANSWERED, header, kind,
+    Chain, Guest, OK, PATIENCE, Setup, UNANSWERED, read_request, write_request,
 };
 use spline_conformance::{MIB, pattern};
 use spline_harness::vhost::DeviceOptions;
@@ -24,8 +24,7 @@ fn setup() -> Setup {
 }
 
 fn write(guest: &mut Guest, sector: u64, byte: u8) -> anyhow::Result<Chain> {
-    guest
-        .ask(0, &[Piece::Out(header(kind::OUT, sector)), Piece::Out(vec![byte; 512]), Piece::In(1)])
+    guest.ask(0, &write_request(sector, vec![byte; 512]))
 }
 
 /// Reads the answers to these requests in any order. There must be no others.
@@ -71,11 +70,9 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
     for byte in 1..=5 {
         chains.push(write(&mut guest, 200, byte)?);
     }
-    let read = guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)])?;
+    let read = guest.ask(0, &read_request(0, 4096))?;
     chains.push(read.clone());
-    wait_until("the requests to be fetched", PATIENCE, || {
-        Ok((guest.recorded(0)?.len() == chains.len()).then_some(()))
-    })?;
+    guest.wait_until_fetched(chains.len())?;
 
     export.nebd.kill9()?;
     rig.gateway().cont()?;
@@ -107,9 +104,7 @@ fn a_front_end_that_comes_back_finds_its_requests() -> anyhow::Result<()> {
         let chains = (0..16)
             .map(|sector| write(&mut guest, sector, 10 + round))
             .collect::<anyhow::Result<Vec<_>>>()?;
-        wait_until("the requests to be fetched", PATIENCE, || {
-            Ok((guest.recorded(0)?.len() == 16).then_some(()))
-        })?;
+        guest.wait_until_fetched(16)?;
         guest.raw.stream()?.shutdown(std::net::Shutdown::Both)?;
         rig.gateway().cont()?;
         guest.reconnect(&export.socket).with_context(|| export.nebd.log_tail())?;
@@ -137,11 +132,7 @@ impl Writer {
     fn new(mut guest: Guest) -> anyhow::Result<Self> {
         let mut buffers = Vec::new();
         for slot in 0..SLOTS {
-            let pieces = [
-                Piece::Out(header(kind::OUT, u64::from(slot) * 64)),
-                Piece::Out(vec![0; SECTORS * 512]),
-                Piece::In(1),
-            ];
+            let pieces = write_request(u64::from(slot) * 64, vec![0; SECTORS * 512]);
             let found: Vec<u64> =
                 guest.allocate(&pieces)?.into_iter().map(|(address, _)| address).collect();
             let [head, data, status] = found[..] else { anyhow::bail!("three pieces") };
@@ -271,7 +262,7 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     guest.reconnect(&destination.socket)?;
     ensure!(guest.read(0, 512)? == [1; 512]);
     for queue in [1, 0] {
-        let pieces = [Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![2; 512]), Piece::In(1)];
+        let pieces = write_request(0, vec![2; 512]);
         ensure!(guest.status(queue, &pieces)? == OK, "queue={queue}");
     }
     has_turn(&destination, "serving")?;

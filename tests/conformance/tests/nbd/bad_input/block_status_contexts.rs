@@ -20,9 +20,7 @@ fn select(fixture: &Fixture, queries: &[&str], found: usize) -> anyhow::Result<R
 
 /// Requests the block status. With an errno of 0, the answer must be one chunk of extents.
 fn status(raw: &mut Raw, flags: u16) -> anyhow::Result<u32> {
-    let cookie = raw.ask((cmd::BLOCK_STATUS, flags), (0, 1 << 20), &[])?;
-    let reply = raw.chunk()?;
-    ensure!(reply.done && reply.cookie == cookie, "{reply:?}");
+    let reply = raw.only_chunk((cmd::BLOCK_STATUS, flags), (0, 1 << 20))?;
     if reply.kind == chunk::BLOCK_STATUS {
         let extents = reply.data.len().saturating_sub(4);
         ensure!(extents > 0 && extents.is_multiple_of(8), "{reply:?}");

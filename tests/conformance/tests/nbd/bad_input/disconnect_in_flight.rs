@@ -22,13 +22,13 @@ fn busy(fixture: &Fixture) -> anyhow::Result<Raw> {
 #[test]
 fn a_goodbye_waits_for_the_answers() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        fixture.gateway()?.stop().context("hold the gateway back")?;
+        fixture.gateway().stop().context("hold the gateway back")?;
         let mut raw = busy(fixture)?;
         raw.send(&request(cmd::DISC, 0, 300, (0, 0)))?;
         // The server ignores everything after DISC.
         raw.send(&request(cmd::WRITE, 0, 301, (0, 4096)))?;
         raw.send(&[0xbb; 4096])?;
-        fixture.gateway()?.cont()?;
+        fixture.gateway().cont()?;
         let mut answered = Vec::new();
         for _ in 0..33 {
             let (cookie, error) = raw.simple()?;
@@ -52,7 +52,7 @@ fn a_goodbye_waits_for_the_answers() -> anyhow::Result<()> {
 #[test]
 fn going_without_a_word_leaves_nothing_behind() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        fixture.gateway()?.stop().context("hold the gateway back")?;
+        fixture.gateway().stop().context("hold the gateway back")?;
         for _ in 0..8 {
             drop(busy(fixture)?);
         }
@@ -61,7 +61,7 @@ fn going_without_a_word_leaves_nothing_behind() -> anyhow::Result<()> {
         cut.send(&request(cmd::WRITE, 0, 1, (2 << 20, 1 << 20)))?;
         cut.send(&[0xbb; 5000])?;
         drop(cut);
-        fixture.gateway()?.cont()?;
+        fixture.gateway().cont()?;
         let mut next = Raw::entered(&fixture.export)?;
         // These writes were sent over the link before ours, so they have ended too.
         next.write(0, &[0x33; 65_536])?;

@@ -36,10 +36,9 @@ fn one_chunk_over_data_and_holes() -> anyhow::Result<()> {
             "kinds={kinds:?}"
         );
         for length in [65_536u32, 256 << 10, 1 << 20] {
-            let cookie = raw.ask((cmd::READ, flag::DF), (0, length), &[])?;
-            let whole = raw.chunk()?;
+            let whole = raw.only_chunk((cmd::READ, flag::DF), (0, length))?;
             let (at, data) = whole.data.split_at(8);
-            ensure!(whole.done && whole.cookie == cookie && whole.kind == chunk::OFFSET_DATA);
+            ensure!(whole.kind == chunk::OFFSET_DATA);
             ensure!(at == [0; 8] && data.len() == length as usize, "bytes={}", data.len());
             let expected = |at: usize| if (64 << 10..68 << 10).contains(&at) { 9 } else { 0 };
             ensure!(data.iter().enumerate().all(|(at, byte)| *byte == expected(at)));

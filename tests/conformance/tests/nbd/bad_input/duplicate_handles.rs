@@ -13,14 +13,14 @@ fn each_request_is_answered_once() -> anyhow::Result<()> {
         let mut both = [Raw::entered(&fixture.export)?, Raw::entered(&fixture.export)?];
         both[0].write(0, &[1; 4096])?;
         both[0].write(4096, &[2; 4096])?;
-        fixture.gateway()?.stop().context("hold the gateway back")?;
+        fixture.gateway().stop().context("hold the gateway back")?;
         for (raw, offset) in both.iter_mut().zip([0, 4096]) {
             for _ in 0..50 {
                 raw.send(&request(cmd::READ, 0, HANDLE, (offset, 4096)))?;
             }
             raw.send(&request(cmd::FLUSH, 0, HANDLE + 1, (0, 0)))?;
         }
-        fixture.gateway()?.cont()?;
+        fixture.gateway().cont()?;
         for (raw, byte) in both.iter_mut().zip([1, 2]) {
             let (mut reads, mut flushes) = (0, 0);
             while reads + flushes < 51 {

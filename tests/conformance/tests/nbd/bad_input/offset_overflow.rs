@@ -40,12 +40,8 @@ fn with_structured_replies_too() -> anyhow::Result<()> {
         let mut raw = Raw::structured(&fixture.export)?;
         for range in RANGES {
             for command in [cmd::READ, cmd::BLOCK_STATUS] {
-                let cookie = raw.ask((command, 0), range, &[])?;
-                let refused = raw.chunk()?;
-                ensure!(
-                    refused.done && refused.cookie == cookie && refused.kind == chunk::ERROR,
-                    "{refused:?}"
-                );
+                let refused = raw.only_chunk((command, 0), range)?;
+                ensure!(refused.kind == chunk::ERROR, "{refused:?}");
                 ensure!(refused.errno() == errno::EINVAL, "{refused:?}");
             }
         }

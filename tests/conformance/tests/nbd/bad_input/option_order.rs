@@ -45,12 +45,8 @@ fn try_order(fixture: &Fixture, order: &[u32], times: usize) -> anyhow::Result<(
     // The server sets NBD_FLAG_SEND_DF with structured replies only.
     ensure!((flags & 1 << 7 != 0) == structured, "flags={flags:#x}");
     if structured {
-        let cookie = raw.ask((cmd::READ, 0), (0, 512), &[])?;
-        let reply = raw.chunk()?;
-        ensure!(
-            reply.done && reply.cookie == cookie && reply.kind == chunk::OFFSET_DATA,
-            "{reply:?}"
-        );
+        let reply = raw.only_chunk((cmd::READ, 0), (0, 512))?;
+        ensure!(reply.kind == chunk::OFFSET_DATA, "{reply:?}");
     } else {
         raw.read(0, 512)?;
     }

@@ -17,13 +17,8 @@ fn is_invalid_and_the_connection_goes_on() -> anyhow::Result<()> {
             }
         }
         raw.read(0, 512)?;
-        let mut structured = Raw::structured(&fixture.export)?;
-        let cookie = structured.ask((99, 0), (0, 512), &[])?;
-        let chunk = structured.chunk()?;
-        anyhow::ensure!(
-            chunk.done && chunk.cookie == cookie && chunk.errno() == errno::EINVAL,
-            "{chunk:?}"
-        );
+        let chunk = Raw::structured(&fixture.export)?.only_chunk((99, 0), (0, 512))?;
+        anyhow::ensure!(chunk.errno() == errno::EINVAL, "{chunk:?}");
         Ok(())
     })
 }

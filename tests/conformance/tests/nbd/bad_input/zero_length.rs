@@ -36,20 +36,15 @@ fn by_simple_replies() -> anyhow::Result<()> {
 fn by_structured_replies() -> anyhow::Result<()> {
     play(|fixture| {
         let mut raw = Raw::structured(&fixture.export)?;
-        let cookie = raw.ask((cmd::READ, 0), (0, 0), &[])?;
-        let none = raw.chunk()?;
-        ensure!(
-            none.done && none.cookie == cookie && none.kind == chunk::NONE && none.data.is_empty(),
-            "{none:?}"
-        );
+        let none = raw.only_chunk((cmd::READ, 0), (0, 0))?;
+        ensure!(none.kind == chunk::NONE && none.data.is_empty(), "{none:?}");
         for (command, offset) in
             [(cmd::READ, DISK + 1), (cmd::READ, u64::MAX), (cmd::BLOCK_STATUS, 0)]
         {
-            raw.ask((command, 0), (offset, 0), &[])?;
-            let refused = raw.chunk()?;
+            let refused = raw.only_chunk((command, 0), (offset, 0))?;
             ensure!(refused.errno() == errno::EINVAL, "{refused:?}");
             // An error chunk with an offset must name an offset within the request, which is empty.
-            ensure!(refused.done && refused.kind == chunk::ERROR, "{refused:?}");
+            ensure!(refused.kind == chunk::ERROR, "{refused:?}");
         }
         Ok(())
     })

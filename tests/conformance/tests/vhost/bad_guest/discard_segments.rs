@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::{SECTORS, play};
-use spline_conformance::guest::{IOERR, OK, Piece, UNSUPP, header, kind, range};
+use spline_conformance::guest::{IOERR, OK, Piece, UNSUPP, header, kind, range, range_request};
 
 #[test]
 fn of_a_wrong_number_or_size() -> anyhow::Result<()> {
@@ -34,9 +34,7 @@ fn with_unknown_flags() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest()?;
         guest.write(0, &[1; 4096])?;
-        let ask = |kind, flags| {
-            [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, flags)), Piece::In(1)]
-        };
+        let ask = |kind, flags| range_request(kind, 0, 8, flags);
         // A discard has no flags, zeroes have one (virtio 1.2, 5.2.6.2).
         for (kind, flags) in [
             (kind::DISCARD, 1),
@@ -64,14 +62,9 @@ fn of_lengths_beyond_all_limits() -> anyhow::Result<()> {
             for (sector, sectors) in
                 [(0, u32::MAX), (1, SECTORS as u32), (u64::MAX, u32::MAX), (0, 1 << 31)]
             {
-                let pieces = [
-                    Piece::Out(header(kind, 0)),
-                    Piece::Out(range(sector, sectors, 0)),
-                    Piece::In(1),
-                ];
-                guest.expect(&pieces, IOERR)?;
+                guest.expect(&range_request(kind, sector, sectors, 0), IOERR)?;
             }
-            let nothing = [Piece::Out(header(kind, 0)), Piece::Out(range(0, 0, 0)), Piece::In(1)];
+            let nothing = range_request(kind, 0, 0, 0);
             let status = guest.status(0, &nothing)?;
             ensure!(status == OK || status == IOERR, "kind={kind} status={status}");
         }

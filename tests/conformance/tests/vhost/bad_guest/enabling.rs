@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play;
-use spline_conformance::guest::{OK, Piece, Setup, header, kind};
+use spline_conformance::guest::{OK, Setup, read_request};
 use vhost::VhostBackend;
 use vhost::vhost_user::VhostUserFrontend;
 
@@ -22,7 +22,7 @@ fn a_queue_that_is_not_enabled_is_left_alone() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest_as(Setup { queues: 2, ..Setup::default() })?;
         guest.frontend.set_vring_enable(0, false)?;
-        let pieces = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
+        let pieces = read_request(0, 512);
         let chain = guest.ask(0, &pieces)?;
         // The other queue works meanwhile.
         for _ in 0..100 {
@@ -40,8 +40,7 @@ fn work_that_came_before_the_queue_was_started() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest()?;
         guest.frontend.get_vring_base(0)?;
-        let chain =
-            guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let chain = guest.ask(0, &read_request(0, 512))?;
         guest.start_queue(0)?;
         ensure!(guest.finish(0, &chain)? == OK);
         Ok(())

@@ -20,15 +20,10 @@ fn cut(bytes: &[u8], lengths: &[usize]) -> Vec<Piece> {
 }
 
 /// Writes with one division and reads with another.
-fn round_trip(
-    guest: &mut Guest,
-    out: &[usize],
-    status: &[Piece],
-    reads: &[u32],
-) -> anyhow::Result<()> {
+fn round_trip(guest: &mut Guest, out: &[usize], reads: &[u32]) -> anyhow::Result<()> {
     let data = pattern(out.len() as u64, reads.len() as u64, 2048);
-    let pieces =
-        [cut(&[header(kind::OUT, 8), data.clone()].concat(), out), status.to_vec()].concat();
+    let mut pieces = cut(&[header(kind::OUT, 8), data.clone()].concat(), out);
+    pieces.push(Piece::In(1));
     guest.expect(&pieces, OK)?;
     let mut pieces = cut(&header(kind::IN, 8), &[16]);
     pieces.extend(reads.iter().map(|length| Piece::In(*length)));
@@ -46,7 +41,6 @@ fn round_trip(
 fn any_works() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest()?;
-        let status = [Piece::In(1)];
         // Header and data in one buffer; the header in two or sixteen buffers; its end in the same
         // buffer as data; data in odd pieces.
         for out in [
@@ -59,14 +53,14 @@ fn any_works() -> anyhow::Result<()> {
             &[16, 1, 1, 509],
             &[16, 512, 3],
         ] {
-            round_trip(&mut guest, out, &status, &[2048, 1])?;
+            round_trip(&mut guest, out, &[2048, 1])?;
         }
         // Data and status in one buffer; the end of the data in the buffer of the status; the last
         // data in single bytes.
         for reads in
             [&[2049][..], &[1, 2048], &[2047, 2], &[512, 1537], &[2046, 1, 1, 1], &[1024, 1024, 1]]
         {
-            round_trip(&mut guest, &[16], &status, reads)?;
+            round_trip(&mut guest, &[16], reads)?;
         }
         Ok(())
     })
@@ -90,11 +84,8 @@ fn empty_buffers_count_for_nothing() -> anyhow::Result<()> {
         // The device may refuse an empty buffer, as QEMU does, but must not misunderstand it.
         let chain = guest.ask(0, &write)?;
         guest_ends(&mut guest, chain.status())?;
-        let mut guest = {
-            drop(guest);
-            fixture.guest()?
-        };
-        let found = guest.read(3, 512)?;
+        drop(guest);
+        let found = fixture.guest()?.read(3, 512)?;
         ensure!(found == data || found == vec![0; 512], "something else was written");
         Ok(())
     })

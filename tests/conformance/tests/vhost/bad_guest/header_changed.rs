@@ -4,20 +4,16 @@
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play_unlent;
 use spline_conformance::guest::ring::{Desc, WRITE};
-use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
-use spline_harness::wait_until;
+use spline_conformance::guest::{OK, header, kind, write_request};
 
 #[test]
 fn nothing_changes() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         guest.write(800, &[4; 512])?;
         fixture.gateway().stop()?;
-        let write = [Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)];
-        let chain = guest.ask(0, &write)?;
-        wait_until("the request to be fetched", PATIENCE, || {
-            Ok((guest.recorded(0)?.len() == 1).then_some(()))
-        })?;
+        let chain = guest.ask(0, &write_request(0, vec![1; 512]))?;
+        guest.wait_until_fetched(1)?;
         // Now change the header and the descriptors.
         guest.memory.write(chain.pieces[0].0, &header(kind::OUT, 800))?;
         for at in 0..3 {

@@ -3,7 +3,7 @@
 
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::request;
-use spline_conformance::guest::{Guest, Piece, header, kind};
+use spline_conformance::guest::{Guest, read_request};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -14,7 +14,7 @@ fn give(guest: &Guest, request: u32, fd: BorrowedFd<'_>) -> anyhow::Result<()> {
 /// Sends requests, which may or may not be served.
 fn ask(guest: &mut Guest) -> anyhow::Result<()> {
     for _ in 0..4 {
-        guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        guest.ask(0, &read_request(0, 512))?;
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
-use spline_conformance::guest::ring::{Desc, NEXT, WRITE};
-use spline_conformance::guest::{Piece, Setup, header, kind};
+use spline_conformance::guest::ring::{Desc, WRITE};
+use spline_conformance::guest::{Setup, header, kind};
 
 #[test]
 fn breaks_the_queue() -> anyhow::Result<()> {
@@ -26,15 +26,7 @@ fn breaks_the_queue() -> anyhow::Result<()> {
             for flags in [0, WRITE] {
                 fixture.fails(Setup::default(), |guest| {
                     let kind = if flags == 0 { kind::OUT } else { kind::IN };
-                    let buffers = guest.allocate(&[Piece::Out(header(kind, 0)), Piece::In(1)])?;
-                    let parts = [
-                        Desc { address: buffers[0].0, length: 16, flags: NEXT, next: 0 },
-                        Desc { address, length, flags, next: 0 },
-                        Desc { address: buffers[1].0, length: 1, flags: WRITE, next: 0 },
-                    ];
-                    let head = guest.rings[0].chain(&guest.memory, &parts)?;
-                    guest.offer(0, head)?;
-                    Ok(buffers[1].0)
+                    guest.ask_with(header(kind, 0), &[Desc { address, length, flags, next: 0 }])
                 })?;
             }
         }

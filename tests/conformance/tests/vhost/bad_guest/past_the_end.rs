@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::{SECTORS, play};
-use spline_conformance::guest::{IOERR, OK, Piece, header, kind, range};
+use spline_conformance::guest::{IOERR, OK, kind, range_request, read_request, write_request};
 
 #[test]
 fn is_refused() -> anyhow::Result<()> {
@@ -17,20 +17,13 @@ fn is_refused() -> anyhow::Result<()> {
             u64::MAX - 7,
             u64::MAX,
         ] {
-            let header_of = |kind| Piece::Out(header(kind, sector));
-            guest.expect(&[header_of(kind::IN), Piece::In(4096), Piece::In(1)], IOERR)?;
-            guest
-                .expect(&[header_of(kind::OUT), Piece::Out(vec![9; 4096]), Piece::In(1)], IOERR)?;
+            guest.expect(&read_request(sector, 4096), IOERR)?;
+            guest.expect(&write_request(sector, vec![9; 4096]), IOERR)?;
             for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
-                let pieces =
-                    [Piece::Out(header(kind, 0)), Piece::Out(range(sector, 8, 0)), Piece::In(1)];
-                guest.expect(&pieces, IOERR)?;
+                guest.expect(&range_request(kind, sector, 8, 0), IOERR)?;
             }
         }
-        guest.expect(
-            &[Piece::Out(header(kind::IN, SECTORS - 8)), Piece::In(4096), Piece::In(1)],
-            OK,
-        )?;
+        guest.expect(&read_request(SECTORS - 8, 4096), OK)?;
         let log = fixture.export.nebd.log()?;
         let told: Vec<_> =
             log.lines().filter(|line| line.contains("guest gets an error")).collect();

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play_as;
-use spline_conformance::guest::{IOERR, Piece, UNSUPP, feature, header, kind, range};
+use spline_conformance::guest::{IOERR, UNSUPP, feature, kind, range_request, write_request};
 use spline_harness::vhost::DeviceOptions;
 use vhost::VhostBackend;
 
@@ -12,13 +12,9 @@ fn is_refused() -> anyhow::Result<()> {
     play_as(DeviceOptions { read_only: true, ..DeviceOptions::default() }, |fixture| {
         let mut guest = fixture.guest()?;
         ensure!(guest.frontend.get_features()? & feature::READ_ONLY != 0, "it does not say so");
-        guest.expect(
-            &[Piece::Out(header(kind::OUT, 0)), Piece::Out(vec![1; 512]), Piece::In(1)],
-            IOERR,
-        )?;
+        guest.expect(&write_request(0, vec![1; 512]), IOERR)?;
         for kind in [kind::DISCARD, kind::WRITE_ZEROES] {
-            let pieces = [Piece::Out(header(kind, 0)), Piece::Out(range(0, 8, 0)), Piece::In(1)];
-            let status = guest.status(0, &pieces)?;
+            let status = guest.status(0, &range_request(kind, 0, 8, 0))?;
             ensure!(status == IOERR || status == UNSUPP, "kind={kind} status={status}");
         }
         ensure!(guest.read(0, 512)? == [0; 512], "something was written");

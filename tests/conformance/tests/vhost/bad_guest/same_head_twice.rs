@@ -3,19 +3,15 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play_unlent;
-use spline_conformance::guest::{PATIENCE, Piece, Setup, header, kind};
-use spline_harness::wait_until;
+use spline_conformance::guest::read_request;
 
 #[test]
 fn while_it_is_in_flight() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         fixture.gateway().stop()?;
-        let pieces = [Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)];
-        let chain = guest.ask(0, &pieces)?;
-        wait_until("the request to be fetched", PATIENCE, || {
-            Ok((guest.recorded(0)?.len() == 1).then_some(()))
-        })?;
+        let chain = guest.ask(0, &read_request(0, 512))?;
+        guest.wait_until_fetched(1)?;
         for _ in 0..8 {
             guest.offer(0, chain.head)?;
         }
@@ -34,8 +30,7 @@ fn in_one_go() -> anyhow::Result<()> {
     play_unlent(|fixture| {
         let mut guest = fixture.guest()?;
         fixture.gateway().stop()?;
-        let chain =
-            guest.describe(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let chain = guest.describe(0, &read_request(0, 512))?;
         for _ in 0..16 {
             guest.rings[0].offer(&guest.memory, chain.head)?;
         }

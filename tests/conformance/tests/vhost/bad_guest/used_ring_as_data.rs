@@ -9,15 +9,8 @@ use spline_harness::wait_until;
 /// Reads a sector full of `byte` to a place within the queue.
 fn into(guest: &mut Guest, buffer: u64, byte: u8) -> anyhow::Result<u64> {
     guest.write(0, &[byte; 512])?;
-    let ends = guest.allocate(&[Piece::Out(header(kind::IN, 0)), Piece::In(1)])?;
-    let parts = [
-        Desc { address: ends[0].0, length: 16, flags: 0, next: 0 },
-        Desc { address: buffer, length: 512, flags: WRITE, next: 0 },
-        Desc { address: ends[1].0, length: 1, flags: WRITE, next: 0 },
-    ];
-    let head = guest.rings[0].chain(&guest.memory, &parts)?;
-    guest.offer(0, head)?;
-    Ok(ends[1].0)
+    let data = Desc { address: buffer, length: 512, flags: WRITE, next: 0 };
+    guest.ask_with(header(kind::IN, 0), &[data])
 }
 
 #[test]
@@ -46,16 +39,10 @@ fn only_the_queue_suffers() -> anyhow::Result<()> {
 fn the_used_ring_is_written_out() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest()?;
-        let ends = guest.allocate(&[Piece::Out(header(kind::OUT, 8)), Piece::In(1)])?;
-        let parts = [
-            Desc { address: ends[0].0, length: 16, flags: 0, next: 0 },
-            Desc { address: guest.rings[0].used, length: 512, flags: 0, next: 0 },
-            Desc { address: ends[1].0, length: 1, flags: WRITE, next: 0 },
-        ];
-        let head = guest.rings[0].chain(&guest.memory, &parts)?;
-        guest.offer(0, head)?;
+        let data = Desc { address: guest.rings[0].used, length: 512, flags: 0, next: 0 };
+        let status = guest.ask_with(header(kind::OUT, 8), &[data])?;
         guest.used(0)?;
-        ensure!(guest.memory.read(ends[1].0, 1)? == [0]);
+        ensure!(guest.memory.read(status, 1)? == [0]);
         Ok(())
     })
 }

@@ -3,7 +3,6 @@
 use anyhow::ensure;
 use spline_conformance::guest::fixture::{SECTORS, play};
 use spline_conformance::guest::message::{request, u32s};
-use spline_conformance::guest::{Guest, Setup};
 
 /// Largest configuration of a device (VHOST_USER_MAX_CONFIG_SIZE).
 const MOST: u32 = 256;
@@ -11,7 +10,7 @@ const MOST: u32 = 256;
 #[test]
 fn is_read_within_its_bounds() -> anyhow::Result<()> {
     play(|fixture| {
-        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+        let mut guest = fixture.greeted()?;
         let whole = guest.config(0, 60)?;
         ensure!(whole[..8] == SECTORS.to_le_bytes(), "{whole:?}");
         for offset in [0, 1, 8, 59] {
@@ -37,7 +36,7 @@ fn beyond_its_end() -> anyhow::Result<()> {
             (0, 60, 8),
             (0, 8, 60),
         ] {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             let body = [u32s(&[offset, size, 0]), vec![0; room as usize]].concat();
             // An error is a reply without content, or a closed connection.
             if let Ok(reply) = guest.raw.call(request::GET_CONFIG, &body, &[]) {
@@ -52,12 +51,12 @@ fn beyond_its_end() -> anyhow::Result<()> {
 fn is_not_written() -> anyhow::Result<()> {
     play(|fixture| {
         for (offset, size) in [(0, 8), (32, 1), (u32::MAX, 1), (0, MOST + 1)] {
-            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let mut guest = fixture.greeted()?;
             let before = guest.config(0, 60)?;
             let body = [u32s(&[offset, size, 0]), vec![0xff; size as usize]].concat();
             let _ = guest.raw.verdict(request::SET_CONFIG, &body, &[])?;
             drop(guest);
-            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let mut guest = fixture.greeted()?;
             ensure!(guest.config(0, 60)? == before, "the configuration was changed");
         }
         Ok(())

@@ -3,7 +3,6 @@
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Raw, request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::BorrowedFd;
 
 #[test]
@@ -33,7 +32,7 @@ fn are_closed() -> anyhow::Result<()> {
             (999, vec![]),
         ] {
             for count in [1, 2, 33, 253] {
-                let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+                let guest = fixture.greeted()?;
                 let fds: Vec<BorrowedFd<'_>> = (0..count).map(|_| doorbell.fd()).collect();
                 let _ = guest.raw.verdict(kind, &body, &fds)?;
                 let _ = guest.raw.verdict(kind, &body, &fds);

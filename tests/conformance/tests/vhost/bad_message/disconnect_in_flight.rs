@@ -3,22 +3,18 @@
 
 use anyhow::ensure;
 use spline_conformance::guest::fixture::{play, play_unlent};
-use spline_conformance::guest::{PATIENCE, Piece, Setup, header, kind};
-use spline_harness::wait_until;
+use spline_conformance::guest::write_request;
 
 #[test]
 fn nothing_comes_late() -> anyhow::Result<()> {
     play_unlent(|fixture| {
         for round in 0..4u8 {
-            let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+            let mut guest = fixture.recording_guest()?;
             fixture.gateway().stop()?;
             for sector in 0..16 {
-                let data = Piece::Out(vec![100 + round; 512]);
-                guest.ask(0, &[Piece::Out(header(kind::OUT, sector)), data, Piece::In(1)])?;
+                guest.ask(0, &write_request(sector, vec![100 + round; 512]))?;
             }
-            wait_until("the requests to be fetched", PATIENCE, || {
-                Ok((guest.recorded(0)?.len() == 16).then_some(()))
-            })?;
+            guest.wait_until_fetched(16)?;
             let memory = guest.memory.file.try_clone()?;
             drop(guest);
             fixture.gateway().cont()?;

@@ -4,18 +4,17 @@
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Verdict, request, u64s};
-use spline_conformance::guest::{Guest, Setup};
 use vhost::VhostBackend;
 
 #[test]
 fn that_were_not_offered() -> anyhow::Result<()> {
     play(|fixture| {
         for bit in [0, 3, 4, 24, 33, 34, 40, 63] {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             guest.turned_down(request::SET_FEATURES, &u64s(&[guest.features | 1 << bit]), &[])?;
         }
         for bit in [8, 20, 40, 63] {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             guest.turned_down(request::SET_PROTOCOL_FEATURES, &u64s(&[1 << 3 | 1 << bit]), &[])?;
         }
         Ok(())
@@ -43,7 +42,7 @@ fn again_while_queues_run() -> anyhow::Result<()> {
 #[test]
 fn none_at_all() -> anyhow::Result<()> {
     play(|fixture| {
-        let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+        let guest = fixture.greeted()?;
         // A legacy driver may be served or not, but must do no harm.
         let _ = guest.raw.verdict(request::SET_FEATURES, &u64s(&[0]), &[])?;
         Ok(())

@@ -53,8 +53,7 @@ fn bodies_of_a_wrong_length() -> anyhow::Result<()> {
             (request::GET_VRING_BASE, 0),
             (request::SET_VRING_ENABLE, 5),
         ] {
-            let guest =
-                spline_conformance::guest::Guest::greeted(fixture.socket(), Default::default())?;
+            let guest = fixture.greeted()?;
             let mut body = vec![0; length];
             if kind == request::SET_MEM_TABLE && length > 0 {
                 body[0] = 1;

@@ -5,9 +5,8 @@ use anyhow::ensure;
 use rustix::fs::MemfdFlags;
 use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
-use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
+use spline_conformance::guest::{OK, read_request};
 use spline_conformance::pattern;
-use spline_harness::wait_until;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
@@ -15,22 +14,15 @@ use vhost::{VhostBackend, VhostUserMemoryRegionInfo};
 #[test]
 fn in_flight() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         let data = pattern(3, 0, 8192);
         guest.write(100, &data)?;
         fixture.gateway().stop()?;
         let mut chains = Vec::new();
         for sector in 100..116 {
-            chains.push(
-                guest.ask(
-                    0,
-                    &[Piece::Out(header(kind::IN, sector)), Piece::In(512), Piece::In(1)],
-                )?,
-            );
+            chains.push(guest.ask(0, &read_request(sector, 512))?);
         }
-        wait_until("the requests to be fetched", PATIENCE, || {
-            Ok((guest.recorded(0)?.len() == 16).then_some(()))
-        })?;
+        guest.wait_until_fetched(16)?;
         let more: File = rustix::fs::memfd_create("more", MemfdFlags::CLOEXEC)?.into();
         more.set_len(1 << 20)?;
         let plugged = VhostUserMemoryRegionInfo {
@@ -75,8 +67,7 @@ fn the_rings_lie_nowhere_any_more() -> anyhow::Result<()> {
             ..guest.memory.region()
         };
         if guest.frontend.set_mem_table(&[elsewhere]).is_ok() {
-            let _ =
-                guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+            let _ = guest.ask(0, &read_request(0, 512))?;
         }
         drop(guest);
         fixture.works(false)

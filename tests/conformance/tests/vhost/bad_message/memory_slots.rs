@@ -5,7 +5,6 @@ use anyhow::ensure;
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{Verdict, request, u64s};
-use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::AsFd;
 use vhost::vhost_user::VhostUserFrontend;
 
@@ -41,7 +40,7 @@ fn what_makes_no_sense_is_turned_down() -> anyhow::Result<()> {
 #[test]
 fn to_the_limit() -> anyhow::Result<()> {
     play(|fixture| {
-        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+        let mut guest = fixture.greeted()?;
         let slots = guest.frontend.get_max_mem_slots()?;
         ensure!((8..=4096).contains(&slots), "slots={slots}");
         let region = |at: u64| body(GUEST + at * 4096, 4096, USER + at * 4096, at % 4096 * 4096);

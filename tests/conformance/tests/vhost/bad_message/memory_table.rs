@@ -1,11 +1,10 @@
 //! Tables of memory regions that overlap, are empty, overflow, are too many, or have no file or one
 //! that can not be mapped.
 
-use spline_conformance::guest::fixture::play;
+use spline_conformance::guest::fixture::{Fixture, play};
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::{Guest, Setup};
 use std::os::fd::{AsFd, BorrowedFd};
 
 /// Guest address, size, address of the front-end, offset in the file.
@@ -17,11 +16,8 @@ fn table(regions: &[Region]) -> Vec<u8> {
     body
 }
 
-fn turned_down(
-    fixture: &spline_conformance::guest::fixture::Fixture,
-    regions: &[Region],
-) -> anyhow::Result<()> {
-    let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+fn turned_down(fixture: &Fixture, regions: &[Region]) -> anyhow::Result<()> {
+    let guest = fixture.greeted()?;
     let fds: Vec<BorrowedFd<'_>> = regions.iter().map(|_| guest.memory.file.as_fd()).collect();
     let verdict = guest.turned_down(request::SET_MEM_TABLE, &table(regions), &fds);
     verdict.map(drop).map_err(|error| error.context(format!("{regions:x?}")))
@@ -72,7 +68,7 @@ fn none_and_too_many() -> anyhow::Result<()> {
         }
         // A wrong number of regions.
         for (said, given) in [(0, 1), (2, 1), (u32::MAX, 1), (8, 1)] {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             let mut body = table(&(0..given).map(region).collect::<Vec<_>>());
             body[..4].copy_from_slice(&said.to_le_bytes());
             let fds = vec![guest.memory.file.as_fd(); given as usize];
@@ -87,7 +83,7 @@ fn files_missing_or_too_many() -> anyhow::Result<()> {
     play(|fixture| {
         let regions = [[GUEST, 65_536, USER, 0], [GUEST + 65_536, 65_536, USER + 65_536, 65_536]];
         for count in [0, 1, 3, 8, 100, 253] {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             let fds = vec![guest.memory.file.as_fd(); count];
             guest.turned_down(request::SET_MEM_TABLE, &table(&regions), &fds)?;
         }
@@ -106,7 +102,7 @@ fn files_that_can_not_be_mapped() -> anyhow::Result<()> {
         for fd in
             [reader.as_fd(), doorbell.fd(), socket.as_fd(), read_only.as_fd(), directory.as_fd()]
         {
-            let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let guest = fixture.greeted()?;
             guest.turned_down(
                 request::SET_MEM_TABLE,
                 &table(&[[GUEST, 65_536, USER, 0]]),

@@ -3,7 +3,7 @@
 
 use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::message::request;
-use spline_conformance::guest::{Piece, Setup, header, kind};
+use spline_conformance::guest::{Piece, header, kind, read_request};
 
 #[test]
 fn all_of_it() -> anyhow::Result<()> {
@@ -43,17 +43,13 @@ fn the_buffers() -> anyhow::Result<()> {
 #[test]
 fn while_requests_are_in_flight() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         guest.write(0, &[1; 4096])?;
         fixture.gateway().stop()?;
         for _ in 0..16 {
-            guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)])?;
+            guest.ask(0, &read_request(0, 4096))?;
         }
-        spline_harness::wait_until(
-            "the requests to be fetched",
-            spline_conformance::guest::PATIENCE,
-            || Ok((guest.recorded(0)?.len() == 16).then_some(())),
-        )?;
+        guest.wait_until_fetched(16)?;
         guest.memory.file.set_len(0)?;
         fixture.gateway().cont()?;
         drop(guest);
@@ -64,13 +60,13 @@ fn while_requests_are_in_flight() -> anyhow::Result<()> {
 #[test]
 fn the_record_of_what_is_in_flight() -> anyhow::Result<()> {
     play(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         guest.write(0, &[1; 512])?;
         if let Some((_, file)) = &guest.inflight {
             // The device may have sealed the file or not.
             let _ = file.set_len(0);
         }
-        let _ = guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(512), Piece::In(1)])?;
+        let _ = guest.ask(0, &read_request(0, 512))?;
         let _ = guest.raw.verdict(request::GET_FEATURES, &[], &[])?;
         drop(guest);
         fixture.works(false)

@@ -1,10 +1,10 @@
 //! Messages that come before others that they need: an error, a closed connection or no effect, but
 //! no queue starts.
 
+use spline_conformance::guest::PATIENCE;
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{Raw, Verdict, request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
-use spline_conformance::guest::{Guest, PATIENCE, Setup};
 use std::os::fd::BorrowedFd;
 use vhost::VhostBackend;
 
@@ -47,7 +47,7 @@ fn everything_first() -> anyhow::Result<()> {
 #[test]
 fn a_queue_without_memory() -> anyhow::Result<()> {
     play(|fixture| {
-        let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+        let mut guest = fixture.greeted()?;
         // Without SET_MEM_TABLE, the addresses are invalid.
         let error = guest.start_queue(0);
         anyhow::ensure!(error.is_err(), "a queue without memory was started");
@@ -59,7 +59,7 @@ fn a_queue_without_memory() -> anyhow::Result<()> {
 fn a_queue_without_addresses_or_size() -> anyhow::Result<()> {
     play(|fixture| {
         for number in [false, true] {
-            let mut guest = Guest::greeted(fixture.socket(), Setup::default())?;
+            let mut guest = fixture.greeted()?;
             guest.frontend.set_mem_table(&[guest.memory.region()])?;
             if number {
                 guest.frontend.set_vring_num(0, 128)?;

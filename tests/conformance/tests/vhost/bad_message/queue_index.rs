@@ -1,6 +1,5 @@
 //! Messages about queues that the device does not have.
 
-use spline_conformance::guest::Guest;
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::message::{request, u32s, u64s};
 use spline_conformance::guest::ring::Doorbell;
@@ -15,7 +14,7 @@ fn is_turned_down() -> anyhow::Result<()> {
                 request::SET_VRING_ENABLE,
                 request::SET_VRING_ADDR,
             ] {
-                let guest = Guest::greeted(fixture.socket(), Default::default())?;
+                let guest = fixture.greeted()?;
                 let mut body = u32s(&[index, 1]);
                 if kind == request::SET_VRING_ADDR {
                     body.extend(u64s(&[0, 0, 0, 0]));
@@ -26,7 +25,7 @@ fn is_turned_down() -> anyhow::Result<()> {
         // In these messages, the index has eight bits (vhost-user, "A vring index").
         for index in [4u64, 16, 255] {
             for kind in [request::SET_VRING_KICK, request::SET_VRING_CALL, request::SET_VRING_ERR] {
-                let guest = Guest::greeted(fixture.socket(), Default::default())?;
+                let guest = fixture.greeted()?;
                 guest.turned_down(kind, &u64s(&[index]), &[Doorbell::new()?.fd()])?;
             }
         }

@@ -5,22 +5,19 @@ use anyhow::ensure;
 use spline_conformance::guest::fixture::{play, play_unlent};
 use spline_conformance::guest::message::{Verdict, request};
 use spline_conformance::guest::ring::Ring;
-use spline_conformance::guest::{PATIENCE, Piece, Setup, UNANSWERED, header, kind};
-use spline_harness::wait_until;
+use spline_conformance::guest::{UNANSWERED, read_request};
 
 #[test]
 fn nothing_comes_late() -> anyhow::Result<()> {
     play_unlent(|fixture| {
         for reset in [request::RESET_DEVICE, request::RESET_OWNER] {
-            let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+            let mut guest = fixture.recording_guest()?;
             guest.write(0, &[1; 4096])?;
             fixture.gateway().stop()?;
-            let read = [Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)];
+            let read = read_request(0, 4096);
             let chains =
                 (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
-            wait_until("the requests to be fetched", PATIENCE, || {
-                Ok((guest.recorded(0)?.len() == 16).then_some(()))
-            })?;
+            guest.wait_until_fetched(16)?;
             guest.raw.say(reset, &[], &[])?;
             // The answers must come after the reset has begun.
             fixture.export.nebd.wait_until_idle()?;
@@ -54,7 +51,7 @@ fn again_and_again() -> anyhow::Result<()> {
     play(|fixture| {
         let mut guest = fixture.guest()?;
         for round in 0..20u8 {
-            guest.ask(0, &[Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)])?;
+            guest.ask(0, &read_request(0, 4096))?;
             let verdict = guest.raw.verdict(request::RESET_DEVICE, &[], &[])?;
             ensure!(verdict == Verdict::Accepted, "{verdict:?}");
             guest.rings[0] = Ring::new(0, 128)?;

@@ -4,7 +4,6 @@
 use spline_conformance::guest::fixture::play;
 use spline_conformance::guest::memory::{BYTES, GUEST, USER};
 use spline_conformance::guest::message::{Verdict, request, u32s, u64s};
-use spline_conformance::guest::{Guest, Setup};
 use vhost::VhostBackend;
 
 #[test]
@@ -27,7 +26,7 @@ fn is_turned_down() -> anyhow::Result<()> {
                 // all.
                 let mut buffers = good;
                 buffers[part] = address;
-                let guest = Guest::greeted(fixture.socket(), Setup::default())?;
+                let guest = fixture.greeted()?;
                 guest.frontend.set_mem_table(&[guest.memory.region()])?;
                 guest.frontend.set_vring_num(0, 128)?;
                 let [descriptors, used, available] = buffers;

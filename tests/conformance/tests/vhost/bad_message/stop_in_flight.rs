@@ -3,20 +3,17 @@
 use anyhow::ensure;
 use spline_conformance::guest::fixture::play_unlent;
 use spline_conformance::guest::message::{request, u32s};
-use spline_conformance::guest::{OK, PATIENCE, Piece, Setup, header, kind};
-use spline_harness::wait_until;
+use spline_conformance::guest::{OK, read_request};
 
 #[test]
 fn waits_for_the_answers() -> anyhow::Result<()> {
     play_unlent(|fixture| {
-        let mut guest = fixture.guest_as(Setup { inflight: true, ..Setup::default() })?;
+        let mut guest = fixture.recording_guest()?;
         guest.write(0, &[1; 4096])?;
         fixture.gateway().stop()?;
-        let read = [Piece::Out(header(kind::IN, 0)), Piece::In(4096), Piece::In(1)];
+        let read = read_request(0, 4096);
         let chains = (0..16).map(|_| guest.ask(0, &read)).collect::<anyhow::Result<Vec<_>>>()?;
-        wait_until("the requests to be fetched", PATIENCE, || {
-            Ok((guest.recorded(0)?.len() == 16).then_some(()))
-        })?;
+        guest.wait_until_fetched(16)?;
         guest.raw.say(request::GET_VRING_BASE, &u32s(&[0, 0]), &[])?;
         fixture.gateway().cont()?;
         let base = guest.raw.reply(request::GET_VRING_BASE)?;
