@@ -5,7 +5,7 @@ use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_api::{Api, Config};
 use spline_process::config::address::{self, Listen};
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list};
 use spline_process::{CommonFlags, environment, metrics, signals};
 use spline_trust::{Settings, Trust};
 use std::net::SocketAddr;
@@ -37,9 +37,7 @@ fn main() -> ExitCode {
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
-        if !flags.mds.is_empty() {
-            config.mds.clone_from(&flags.mds);
-        }
+        override_list(&mut config.mds, &flags.mds);
         config.listen = flags.listen.unwrap_or(config.listen);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);
         Ok(())

@@ -5,7 +5,7 @@ use clap::Parser;
 use spline_gateway::{Config, Gateway, Launch, Predecessor};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list, override_with};
 use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, Trust};
 use std::path::PathBuf;
@@ -50,12 +50,8 @@ fn server_or_none(text: &str) -> Result<String, String> {
 
 impl Flags {
     fn apply(&self, config: &mut Config) {
-        if let Some(id) = &self.id {
-            config.id.clone_from(id);
-        }
-        if let Some(path) = &self.link_socket {
-            config.link_socket.clone_from(path);
-        }
+        override_with(&mut config.id, &self.id);
+        override_with(&mut config.link_socket, &self.link_socket);
         config.admin_listen =
             self.admin_listen.map_or(config.admin_listen, |Listen(address)| address);
         config.metrics_listen =
@@ -63,9 +59,7 @@ impl Flags {
         if !self.mds.is_empty() {
             config.mds = self.mds.iter().filter(|address| !address.is_empty()).cloned().collect();
         }
-        if !self.file_root.is_empty() {
-            config.file_roots.clone_from(&self.file_root);
-        }
+        override_list(&mut config.file_roots, &self.file_root);
     }
 }
 

@@ -8,7 +8,7 @@ use spline_chunkserver::SetAside;
 use spline_chunkserver::store::open_file_limit;
 use spline_chunkserver::{Chunkserver, Config};
 use spline_process::config::{address, path, size};
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list, override_with};
 use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, POLICY_FILE, Settings, Trust};
 use std::path::PathBuf;
@@ -60,23 +60,14 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 
 impl Flags {
     fn apply_to(&self, config: &mut Config) {
-        let set = |to: &mut String, from: &Option<String>| {
-            if let Some(from) = from {
-                to.clone_from(from);
-            }
-        };
-        if let Some(dir) = &self.data_dir {
-            config.data_dir.clone_from(dir);
-        }
-        set(&mut config.listen, &self.listen);
-        set(&mut config.advertise, &self.advertise);
-        set(&mut config.zone, &self.zone);
-        set(&mut config.class, &self.class);
-        set(&mut config.capacity, &self.capacity);
-        set(&mut config.metrics_listen, &self.metrics_listen);
-        if !self.mds.is_empty() {
-            config.mds.clone_from(&self.mds);
-        }
+        override_with(&mut config.data_dir, &self.data_dir);
+        override_with(&mut config.listen, &self.listen);
+        override_with(&mut config.advertise, &self.advertise);
+        override_with(&mut config.zone, &self.zone);
+        override_with(&mut config.class, &self.class);
+        override_with(&mut config.capacity, &self.capacity);
+        override_with(&mut config.metrics_listen, &self.metrics_listen);
+        override_list(&mut config.mds, &self.mds);
     }
 }
 

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use spline_mds::{Config, Mds, Retired, Source, restore_with_key};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list, override_with};
 use spline_process::{CommonFlags, environment, metrics, signals};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -78,12 +78,8 @@ const EXAMPLE: &str =
 
 impl Flags {
     fn apply_to(&self, config: &mut Config) {
-        if let Some(dir) = &self.data_dir {
-            config.data_dir.clone_from(dir);
-        }
-        if !self.join.is_empty() {
-            config.join.clone_from(&self.join);
-        }
+        override_with(&mut config.data_dir, &self.data_dir);
+        override_list(&mut config.join, &self.join);
         config.listen = self.listen.unwrap_or(config.listen);
         config.metrics_listen =
             self.metrics_listen.map_or(config.metrics_listen, |Listen(address)| address);

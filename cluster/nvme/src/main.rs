@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use spline_nvme::{Config, Portal};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list, override_with};
 use spline_process::{CommonFlags, environment, metrics, signals};
 use spline_trust::{HostDir, Settings, Trust};
 use std::net::SocketAddr;
@@ -45,12 +45,8 @@ fn main() -> ExitCode {
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
-        if !flags.mds.is_empty() {
-            config.mds.clone_from(&flags.mds);
-        }
-        if let Some(socket) = &flags.gateway_socket {
-            config.gateway_socket.clone_from(socket);
-        }
+        override_list(&mut config.mds, &flags.mds);
+        override_with(&mut config.gateway_socket, &flags.gateway_socket);
         config.listen = flags.listen.or(config.listen);
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);

@@ -4,7 +4,7 @@ use clap::Parser;
 use prometheus_client::registry::Registry;
 use spline_process::config::address::{self, Listen};
 use spline_process::config::{path, rate};
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list};
 use spline_process::{CommonFlags, allocator, environment, metrics, signals};
 use spline_trust::{HostDir, Settings, Trust};
 use spline_types::ByteSize;
@@ -55,9 +55,7 @@ fn main() -> ExitCode {
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
-        if !flags.mds.is_empty() {
-            config.mds.clone_from(&flags.mds);
-        }
+        override_list(&mut config.mds, &flags.mds);
         config.listen = flags.listen.or(config.listen);
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.task_rate = flags.task_rate.unwrap_or(config.task_rate);

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use spline_fileserver::{Config, FileServer};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
-use spline_process::flags::exit_code;
+use spline_process::flags::{exit_code, override_list};
 use spline_process::{CommonFlags, allocator, environment, metrics, open_files, signals};
 use spline_trust::{HostDir, Settings, Trust};
 use std::net::SocketAddr;
@@ -52,9 +52,7 @@ fn main() -> ExitCode {
 
 fn run(flags: &Flags) -> anyhow::Result<()> {
     let overrides = |config: &mut Config| {
-        if !flags.mds.is_empty() {
-            config.mds.clone_from(&flags.mds);
-        }
+        override_list(&mut config.mds, &flags.mds);
         config.listen = flags.listen.or(config.listen);
         config.advertise = flags.advertise.map_or(config.advertise, |flag| flag.0);
         config.metrics_listen = flags.metrics_listen.map_or(config.metrics_listen, |flag| flag.0);

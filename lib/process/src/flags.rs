@@ -23,6 +23,20 @@ pub fn exit_code(process: &str, result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
+/// Replaces a setting with the value of its flag, if that was given.
+pub fn override_with<T: Clone>(setting: &mut T, flag: &Option<T>) {
+    if let Some(value) = flag {
+        setting.clone_from(value);
+    }
+}
+
+/// Replaces a list with the values of its flag, if any were given.
+pub fn override_list<T: Clone>(setting: &mut Vec<T>, flag: &[T]) {
+    if !flag.is_empty() {
+        *setting = flag.to_vec();
+    }
+}
+
 /// Flags of every process. Use with `#[command(flatten)]`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct CommonFlags {
