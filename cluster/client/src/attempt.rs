@@ -18,7 +18,6 @@ use fnv::FnvHashMap;
 use spline_types::lock::Mutex;
 use spline_types::{CopysetId, Epoch, FenceTag, Seq};
 use std::collections::VecDeque;
-use std::sync::MutexGuard;
 use tokio::sync::Notify;
 
 /// The seqs of one session. Pure.
@@ -84,7 +83,7 @@ impl Attempts {
 
     /// Starts an attempt. It ends when the returned guard is dropped.
     pub(crate) fn begin(&self, copyset: CopysetId) -> Attempt<'_> {
-        let (seq, floor) = self.seq_table().begin(copyset);
+        let (seq, floor) = self.seq_table.lock().begin(copyset);
         Attempt { attempts: self, copyset, fence: FenceTag { epoch: self.epoch, seq, floor } }
     }
 
@@ -92,7 +91,7 @@ impl Attempts {
     pub(crate) async fn settled(&self, copyset: CopysetId, abandoned: Seq) {
         loop {
             let ended = {
-                let seq_table = self.seq_table();
+                let seq_table = self.seq_table.lock();
                 if seq_table.floor(copyset) > abandoned {
                     return;
                 }
@@ -101,11 +100,6 @@ impl Attempts {
             };
             ended.await;
         }
-    }
-
-    fn seq_table(&self) -> MutexGuard<'_, SeqTable> {
-        // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.seq_table.lock()
     }
 }
 
@@ -119,7 +113,7 @@ pub(crate) struct Attempt<'a> {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.attempts.seq_table().end(self.copyset, self.fence.seq);
+        self.attempts.seq_table.lock().end(self.copyset, self.fence.seq);
         self.attempts.ended.notify_waiters();
     }
 }

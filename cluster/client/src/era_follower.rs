@@ -51,7 +51,6 @@ impl<N: Network> Followers<N> {
         Arc::new(Self { network, table, newcomers: Semaphore::new(NEWCOMERS_MAX) })
     }
 
-    // Each change leaves the table whole, so a poisoned lock is usable.
     /// Lets a session follow until it is fenced or dropped.
     pub(crate) fn add(self: &Arc<Self>, session: &Arc<Session<N>>) {
         let mut table = self.table.lock();

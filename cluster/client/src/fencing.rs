@@ -82,8 +82,6 @@ impl FenceTargets {
         };
         self.chunks.lock().iter().take(limit).map(target).collect()
     }
-
-    // An entry is either complete or absent, so a poisoned lock is usable.
 }
 
 /// The start of a segment's copysets that the rest only repeats. It spares a large volume millions

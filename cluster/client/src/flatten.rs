@@ -48,24 +48,12 @@ impl ClusterClient {
         let bad = |what| MetaError::BadReply { address: self.config().mds.join(","), what };
         let (segments, layers) =
             (segments_of(segments).map_err(bad)?, layers_of(layers).map_err(bad)?);
-        Ok(Flattener::new(self, volume, segments, layers))
+        let session = Arc::new(self.data_path(OnUnavailable::Wait, layers));
+        Ok(Flattener { volume, segments: Arc::new(segments), session })
     }
 }
 
 impl Flattener {
-    pub(crate) fn new(
-        cluster: &ClusterClient,
-        volume: VolumeId,
-        segments: Segments,
-        layers: Arc<[Layer]>,
-    ) -> Self {
-        Self {
-            volume,
-            segments: Arc::new(segments),
-            session: Arc::new(cluster.data_path(OnUnavailable::Wait, layers)),
-        }
-    }
-
     /// The chunks that have a layer below them, in order. When all are copied up, the clone needs
     /// no layer.
     pub fn chunks(&self) -> Vec<ChunkIndex> {

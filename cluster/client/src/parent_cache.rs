@@ -14,7 +14,7 @@ use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::lock::Mutex;
 use spline_types::{ChunkIndex, ChunkRange, CopysetId, Era, Fault, VolumeId};
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -108,19 +108,14 @@ impl ParentCache {
             return None;
         }
 
-        let snapshot = SnapshotKey { cluster: self.state().cluster, history, volume, era };
+        let snapshot = SnapshotKey { cluster: self.state.lock().cluster, history, volume, era };
         Some(CachedParent { cache: Arc::clone(self), snapshot, size })
     }
 
     /// Frees all blocks. Later sessions share none with earlier ones.
     pub(crate) fn leave_cluster(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         *state = State { cluster: state.cluster + 1, ..State::default() };
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.state.lock()
     }
 }
 
@@ -204,7 +199,7 @@ impl CachedRead<'_> {
     }
 
     fn cached(&self) -> Option<Bytes> {
-        let mut state = self.cache.state();
+        let mut state = self.cache.state.lock();
         let blocks: Vec<Bytes> = self.keys().map(|key| state.get(key)).collect::<Option<_>>()?;
         drop(state);
         Some(if let [only] = &blocks[..] { only.clone() } else { blocks.concat().into() })
@@ -214,13 +209,13 @@ impl CachedRead<'_> {
         // Copies, because a part of a reply would keep all of its buffer.
         let copies =
             Vec::from_iter(blocks.chunks_exact(BLOCK as usize).map(Bytes::copy_from_slice));
-        let mut state = self.cache.state();
+        let mut state = self.cache.state.lock();
         self.keys().zip(copies).for_each(|(key, data)| state.put(key, data, self.cache.limit));
     }
 
     /// The error is the channel of an equal read that is under way.
     fn begin_fetch(&self) -> Result<Fetching<'_>, watch::Receiver<()>> {
-        match self.cache.state().fetches.entry((self.first, self.blocks)) {
+        match self.cache.state.lock().fetches.entry((self.first, self.blocks)) {
             Entry::Occupied(other) => Err(other.get().clone()),
             Entry::Vacant(place) => {
                 let (_open, closed) = watch::channel(());
@@ -239,7 +234,7 @@ struct Fetching<'a> {
 
 impl Drop for Fetching<'_> {
     fn drop(&mut self) {
-        self.read.cache.state().fetches.remove(&(self.read.first, self.read.blocks));
+        self.read.cache.state.lock().fetches.remove(&(self.read.first, self.read.blocks));
     }
 }
 

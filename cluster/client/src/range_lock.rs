@@ -7,7 +7,6 @@
 use spline_types::ByteRange;
 use spline_types::lock::Mutex;
 use std::collections::VecDeque;
-use std::sync::MutexGuard;
 use tokio::sync::Notify;
 
 /// The changes of one session that have not been answered. The gateway limits their number.
@@ -35,7 +34,7 @@ impl RangeLocks {
     /// Waits until all earlier changes that overlap `range` have ended.
     pub(crate) async fn lock(&self, range: ByteRange) -> RangeLock<'_> {
         let number = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             let number = queue.next;
             queue.next += 1;
             queue.ranges.push_back((number, range));
@@ -45,7 +44,7 @@ impl RangeLocks {
 
         loop {
             let released = {
-                let queue = self.queue();
+                let queue = self.queue.lock();
                 let mut earlier = queue.ranges.iter().take_while(|(other, _)| *other < number);
                 if !earlier.any(|(_, other)| other.overlaps(range)) {
                     return lock;
@@ -59,18 +58,13 @@ impl RangeLocks {
 
     /// Whether a change of any byte of `range` runs or waits.
     pub(crate) fn overlaps(&self, range: ByteRange) -> bool {
-        self.queue().ranges.iter().any(|(_, other)| other.overlaps(range))
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.queue.lock()
+        self.queue.lock().ranges.iter().any(|(_, other)| other.overlaps(range))
     }
 }
 
 impl Drop for RangeLock<'_> {
     fn drop(&mut self) {
-        let mut queue = self.locks.queue();
+        let mut queue = self.locks.queue.lock();
         let at = queue.ranges.partition_point(|(other, _)| *other < self.number);
         queue.ranges.remove(at);
         drop(queue);

@@ -26,7 +26,6 @@ pub(crate) struct RecoveryReport {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryReports(Mutex<HashMap<(VolumeId, Epoch), Weak<RecoveryReport>>>);
 
-// Each change is one assignment, so a poisoned lock is usable.
 impl RecoveryReports {
     pub(crate) fn add(
         &self,

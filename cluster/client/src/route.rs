@@ -295,8 +295,6 @@ impl Routes {
         asking.running = !asking.wanted.is_empty();
         asking.running.then(|| asking.wanted.drain().collect())
     }
-
-    // Every change leaves the table usable at each step, so a poisoned lock is usable too.
 }
 
 #[cfg(test)]

@@ -62,21 +62,28 @@ pub(crate) fn span(volume: u64, op: ChunkOp, offset: u32, length: u32) -> Span {
     Span { copyset: SET, chunk, op, range: ChunkRange::new(offset, length).unwrap() }
 }
 
+/// An answer that tells nothing but its result.
+pub(crate) fn answer(result: Result<Bytes, Fault>) -> Answer {
+    Answer { result, leader_hint: None, replication: None, grant: None }
+}
+
+/// A data path over any network, with the default config.
+pub(crate) fn data_path<N: Network>(
+    network: Arc<N>,
+    policy: OnUnavailable,
+    layers: &[Layer],
+) -> Session<N> {
+    let metrics = Arc::new(Metrics::register(&mut Default::default()));
+    Session::new(Arc::default(), network, Arc::default(), metrics, policy, layers.into())
+}
+
 impl Simulated {
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
     pub(crate) fn session(self: &Arc<Self>, volume: u64, layers: &[Layer]) -> Arc<Session<Self>> {
-        let metrics = Arc::new(Metrics::register(&mut Default::default()));
-        let path = Session::new(
-            Arc::default(),
-            self.clone(),
-            Arc::default(),
-            metrics,
-            OnUnavailable::Wait,
-            layers.into(),
-        );
+        let path = data_path(self.clone(), OnUnavailable::Wait, layers);
         Arc::new(path.of(VolumeId::new(volume), Epoch::new(1), Era::FIRST))
     }
 }
@@ -158,13 +165,13 @@ impl Network for Simulated {
         self.state().sent.push(*command);
         let slow = self.state().slow.get(&command.chunk.volume.get()).copied();
         let late = self.state().late.take();
-        let answer = async {
+        let answered = async {
             sleep(slow.unwrap_or_default()).await;
             let result = self.state().apply(command, payload.concat());
             sleep(late.unwrap_or_default()).await;
-            Answer { result, leader_hint: None, replication: None, grant: None }
+            answer(result)
         };
-        timeout_at(deadline, answer).await.map_err(|_| CallError::Deadline)
+        timeout_at(deadline, answered).await.map_err(|_| CallError::Deadline)
     }
 
     async fn routes(&self, _: &[CopysetId]) -> Result<RouteUpdate, MetaError> {

@@ -35,7 +35,6 @@ use spline_wire::CallError;
 use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -110,14 +109,7 @@ pub(crate) struct Session<N> {
 }
 
 /// The changes of a session that some voter may lack. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Unsynced(Arc<Mutex<UnsyncedChanges>>);
-
-impl Unsynced {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, UnsyncedChanges> {
-        self.0.lock()
-    }
-}
+pub(crate) type Unsynced = Arc<Mutex<UnsyncedChanges>>;
 
 /// The progress of one span.
 struct Progress {

@@ -386,7 +386,6 @@ impl VolumeWriter {
         Ok(Some(Span { copyset, chunk: ChunkId { volume: self.client.volume, index }, op, range }))
     }
 
-    // An entry is either complete or absent, so a poisoned lock is usable.
     /// See [`VolumeClient::prove`].
     ///
     /// # Errors

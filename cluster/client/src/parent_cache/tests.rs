@@ -63,7 +63,7 @@ async fn a_full_cache_keeps_the_blocks_that_are_read_again() {
     }
 
     assert!(fetches(&parent, BLOCK, READ_BYTES_MAX, ROUND_TRIP).await);
-    let state = cache.state();
+    let state = cache.state.lock();
     assert_eq!((state.blocks.len(), state.places.len(), state.fetches.len()), (4, 4, 0));
 }
 

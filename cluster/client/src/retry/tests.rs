@@ -1,16 +1,12 @@
 //! Tests of the policy: one line per outcome.
 
 use super::*;
+use crate::simulated::answer;
 use rand::SeedableRng;
 use spline_types::Invalid;
 
 fn said(fault: Fault, hint: Option<u32>) -> Outcome {
-    Ok(Answer {
-        result: Err(fault),
-        leader_hint: hint.map(ChunkserverId::new),
-        replication: None,
-        grant: None,
-    })
+    Ok(Answer { leader_hint: hint.map(ChunkserverId::new), ..answer(Err(fault)) })
 }
 
 fn unavailable(why: Unavailable) -> Outcome {
@@ -26,16 +22,7 @@ fn each_outcome_of_a_write_is_judged() {
     let not_leader = said(Fault::Unavailable(Unavailable::NotLeader), Some(7));
     let data = Bytes::from_static(b"x");
     for (outcome, step, abandoned) in [
-        (
-            Ok(Answer {
-                result: Ok(data.clone()),
-                leader_hint: None,
-                replication: None,
-                grant: None,
-            }),
-            Step::Finish(Ok(data)),
-            false,
-        ),
+        (Ok(answer(Ok(data.clone()))), Step::Finish(Ok(data)), false),
         (not_leader, elsewhere(Reason::NotLeader, Some(7)), false),
         (unavailable(Unavailable::Overloaded), Step::Later { reason: Reason::Overloaded }, false),
         (unavailable(Unavailable::Unreachable), elsewhere(Reason::Unreachable, None), true),

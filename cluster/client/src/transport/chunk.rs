@@ -136,7 +136,6 @@ impl Chunkservers {
 
     fn caller(&self, to: SocketAddr, role: Role) -> Caller {
         let key = (to, role, Handle::current().id());
-        // Only complete entries are added and removed, so poisoned maps are usable.
         if let Some(caller) = self.known.read().callers.get(&key) {
             return caller.clone();
         }

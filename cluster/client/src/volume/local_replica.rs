@@ -1,8 +1,8 @@
-//! Sends reads to the replica on this host, where [`LocalReads`] allows it, and tells that what the
+//! Sends reads to the replica on this host, where `LocalReads` allows it, and tells that what the
 //! leader has answered. Must never know retries: whatever goes wrong here is left to the leader.
 
 use super::{ChunkView, NO_SESSION, Session, Span, Writers};
-use crate::local_reads::{LocalReads, Subject};
+use crate::local_reads::Subject;
 use crate::retry::{Answer, Outcome};
 use crate::route::LocalReplica;
 use crate::transport::Network;
@@ -12,7 +12,6 @@ use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkOp, Fault, FenceTag, View};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::{ReadMode, ReadTerms};
-use std::sync::MutexGuard;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -38,7 +37,7 @@ impl<'a, N: Network> SentChange<'a, N> {
 impl<N: Network> Drop for SentChange<'_, N> {
     fn drop(&mut self) {
         let Span { copyset, chunk, range, .. } = self.span;
-        let mut reads = self.session.local_reads();
+        let mut reads = self.session.local_reads.lock();
         match self.index {
             Some(index) => {
                 reads.of(copyset).note_change(range.in_volume(chunk.index), index, Moment::now());
@@ -77,14 +76,14 @@ impl<N: Network> Session<N> {
         if self.is_changing(subject) || self.fence.is_shut() {
             return None;
         }
-        let needed = self.local_reads().of(span.copyset).needed(subject, Moment::now())?;
+        let needed = self.local_reads.lock().of(span.copyset).needed(subject, Moment::now())?;
 
         let started = Instant::now();
         // Boxed, so that the state of every request stays small.
         let outcome = Box::pin(self.ask_follower(&span, aim, replica, needed)).await;
         let is_banned = self.network.is_banned(replica.server);
         let (Ok(Answer { result: Ok(body), .. }), false) = (&outcome, is_banned) else {
-            self.local_reads().of(span.copyset).note_refusal(Moment::now());
+            self.local_reads.lock().of(span.copyset).note_refusal(Moment::now());
             if outcome.is_err() {
                 self.routes.avoid(replica.server);
             }
@@ -147,12 +146,13 @@ impl<N: Network> Session<N> {
         let subject = subject_of(span, aim, self.writers)?;
         let mode = ReadMode::AskGrant(self.routes.local_replica(span.copyset)?.server);
         let since = Moment::now();
-        let is_wanted = self.local_reads().of(span.copyset).wants_grant(subject, since);
+        let is_wanted = self.local_reads.lock().of(span.copyset).wants_grant(subject, since);
         is_wanted.then_some(GrantRequest { mode, subject, since })
     }
 
     pub(super) fn note_grant(&self, span: &Span, request: &GrantRequest, applied: u64) {
-        self.local_reads().of(span.copyset).note_grant(request.subject, applied, request.since);
+        let mut reads = self.local_reads.lock();
+        reads.of(span.copyset).note_grant(request.subject, applied, request.since);
     }
 
     /// Must be asked before the list of changes: a change is listed before it ends.
@@ -162,12 +162,7 @@ impl<N: Network> Session<N> {
 
     fn is_overtaken(&self, span: &Span, subject: Subject) -> bool {
         let Subject::Volume(range) = subject else { return false };
-        self.is_changing(subject) || !self.local_reads().of(span.copyset).is_unchanged(range)
-    }
-
-    fn local_reads(&self) -> MutexGuard<'_, LocalReads> {
-        // No code under the lock can panic half way, so a poisoned lock is usable.
-        self.local_reads.lock()
+        self.is_changing(subject) || !self.local_reads.lock().of(span.copyset).is_unchanged(range)
     }
 }
 

@@ -5,11 +5,13 @@ use crate::client::ClusterClient;
 use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, OpenedSession, RouteUpdate};
 use crate::retry::Outcome;
+use crate::simulated::{answer, data_path};
 use spline_types::lock::Mutex;
 use spline_types::{ChunkId, ChunkRange, Extent, SegmentIndex};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};
+use tokio::task::JoinHandle;
 
 const SET: CopysetId = CopysetId::new(1);
 
@@ -61,12 +63,7 @@ impl Network for Scripted {
         self.asked.lock().push(command.copyset);
 
         if self.silent.lock().contains(&command.copyset) {
-            return Ok(Answer {
-                result: Err(NOT_LEADER),
-                leader_hint: None,
-                replication: None,
-                grant: None,
-            });
+            return Ok(answer(Err(NOT_LEADER)));
         }
 
         let first = {
@@ -75,32 +72,19 @@ impl Network for Scripted {
         };
         let does = first.unwrap_or_else(|| self.does.lock()[&server]);
         match does {
-            Behaviour::Serves => Ok(Answer {
-                result: Ok(Bytes::new()),
-                leader_hint: None,
-                replication: None,
-                grant: None,
-            }),
+            Behaviour::Serves => Ok(answer(Ok(Bytes::new()))),
             Behaviour::Tells => {
                 let extent =
                     Extent { length: command.range.length().into(), hole: true, zero: true };
-                Ok(Answer {
-                    result: Ok(encode_extents(&[extent])),
-                    leader_hint: None,
-                    replication: None,
-                    grant: None,
-                })
+                Ok(answer(Ok(encode_extents(&[extent]))))
             }
             Behaviour::Stalls => {
                 tokio::time::sleep_until(deadline).await;
                 Err(CallError::Deadline)
             }
-            Behaviour::Says(fault, hint) => Ok(Answer {
-                result: Err(fault),
-                leader_hint: hint.map(ChunkserverId::new),
-                replication: None,
-                grant: None,
-            }),
+            Behaviour::Says(fault, hint) => {
+                Ok(Answer { leader_hint: hint.map(ChunkserverId::new), ..answer(Err(fault)) })
+            }
             Behaviour::Loses => Err(CallError::Lost("reset".into())),
             Behaviour::Refuses => Err(CallError::NotSent("refused".into())),
         }
@@ -130,16 +114,7 @@ const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
 
 pub(crate) fn session(policy: OnUnavailable, does: [Behaviour; 3]) -> Arc<Session<Scripted>> {
     let network = Scripted { does: Mutex::new((1..).zip(does).collect()), ..Scripted::default() };
-    let metrics =
-        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-    let path = Session::new(
-        Arc::default(),
-        Arc::new(network),
-        Arc::default(),
-        metrics,
-        policy,
-        Arc::default(),
-    );
+    let path = data_path(Arc::new(network), policy, &[]);
     Arc::new(path.of(VolumeId::new(1), Epoch::new(4), Era::FIRST))
 }
 
@@ -150,6 +125,11 @@ fn span(op: ChunkOp) -> Span {
 
 async fn write(session: &Session<Scripted>) -> Result<SpanAnswer, Fault> {
     session.execute(span(ChunkOp::Write), vec![Bytes::from_static(&[7; 4096])]).await
+}
+
+fn spawn_write(session: &Arc<Session<Scripted>>) -> JoinHandle<Result<SpanAnswer, Fault>> {
+    let session = session.clone();
+    tokio::spawn(async move { write(&session).await })
 }
 
 /// A write that does not overlap that of [`write`], and so does not wait for it.
@@ -207,10 +187,7 @@ async fn a_stalled_leader_is_left_after_its_deadline_and_its_attempt_is_dead_bef
 async fn an_election_is_waited_out() {
     let nobody = Behaviour::Says(NOT_LEADER, None);
     let session = session(OnUnavailable::Wait, [nobody, nobody, Behaviour::Refuses]);
-    let writing = tokio::spawn({
-        let session = session.clone();
-        async move { write(&session).await }
-    });
+    let writing = spawn_write(&session);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!writing.is_finished());
     let attempts = session.seen().len();
@@ -221,8 +198,7 @@ async fn an_election_is_waited_out() {
 
 #[tokio::test(start_paused = true)]
 async fn known_copysets_are_served_without_the_metadata_server() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     session.network.mds_is_down.store(true, Ordering::SeqCst);
     session.script(1, Behaviour::Refuses);
@@ -259,12 +235,8 @@ async fn a_fault_that_no_retry_repairs_is_answered_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_session_fails_those_that_wait_and_those_that_come() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Refuses, Behaviour::Refuses, Behaviour::Refuses]);
-    let waiting = tokio::spawn({
-        let session = session.clone();
-        async move { write(&session).await }
-    });
+    let session = session(OnUnavailable::Wait, [Behaviour::Refuses; 3]);
+    let waiting = spawn_write(&session);
     settle().await;
     assert!(!waiting.is_finished());
     session.fence.shut();
@@ -274,12 +246,8 @@ async fn a_fenced_session_fails_those_that_wait_and_those_that_come() {
 
 #[tokio::test(start_paused = true)]
 async fn one_refusal_by_a_newer_epoch_ends_the_session() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Stalls, Behaviour::Stalls, Behaviour::Stalls]);
-    let waiting = tokio::spawn({
-        let session = session.clone();
-        async move { write(&session).await }
-    });
+    let session = session(OnUnavailable::Wait, [Behaviour::Stalls; 3]);
+    let waiting = spawn_write(&session);
     settle().await;
     session.script(1, Behaviour::Says(Fault::Fenced, None));
     assert_eq!(write_beside(&session).await, Err(Fault::Fenced));
@@ -292,15 +260,11 @@ async fn one_refusal_by_a_newer_epoch_ends_the_session() {
 /// and after writes that ran at the same time.
 #[tokio::test(start_paused = true)]
 async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
     assert_eq!(write(&session).await, Ok(SpanAnswer::Written));
     let older = session.attempts.begin(SET);
     session.network.first.lock().push(Behaviour::Loses);
-    let writing = tokio::spawn({
-        let session = session.clone();
-        async move { write(&session).await }
-    });
+    let writing = spawn_write(&session);
     settle().await;
     assert_eq!(session.seen().len(), 2, "lost, and not yet tried again");
     // Other requests continue meanwhile.
@@ -317,14 +281,10 @@ async fn a_retry_waits_until_the_floor_has_passed_what_was_abandoned() {
 /// would be undone.
 #[tokio::test(start_paused = true)]
 async fn no_overlapping_write_comes_between_an_attempt_and_its_retry() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
     let older = session.attempts.begin(SET);
     session.network.first.lock().push(Behaviour::Loses);
-    let writes = [(); 2].map(|()| {
-        let session = session.clone();
-        tokio::spawn(async move { write(&session).await })
-    });
+    let writes = [(); 2].map(|()| spawn_write(&session));
     settle().await;
     assert_eq!(session.seen().len(), 1, "the second waits");
 
@@ -336,8 +296,7 @@ async fn no_overlapping_write_comes_between_an_attempt_and_its_retry() {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_does_not_wait_for_older_attempts() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
     let _older = session.attempts.begin(SET);
     session.network.first.lock().push(Behaviour::Loses);
     let read = session.execute(
@@ -349,8 +308,7 @@ async fn a_read_does_not_wait_for_older_attempts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_of_the_wrong_length_is_not_taken_for_data() {
-    let session =
-        session(OnUnavailable::Wait, [Behaviour::Serves, Behaviour::Serves, Behaviour::Serves]);
+    let session = session(OnUnavailable::Wait, [Behaviour::Serves; 3]);
     assert_eq!(session.execute(span(ChunkOp::Read), Vec::new()).await, Err(Fault::Internal));
     assert_eq!(session.execute(span(ChunkOp::Status), Vec::new()).await, Err(Fault::Internal));
 }
@@ -364,10 +322,7 @@ async fn a_fault_of_unknown_effect_is_answered_only_when_the_floor_has_passed_it
         [Behaviour::Says(Fault::Internal, None), Behaviour::Serves, Behaviour::Serves],
     );
     let older = session.attempts.begin(SET);
-    let writing = tokio::spawn({
-        let session = session.clone();
-        async move { write(&session).await }
-    });
+    let writing = spawn_write(&session);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(session.seen().len(), 1);
     assert!(!writing.is_finished());

@@ -3,17 +3,17 @@
 use super::*;
 use spline_rpc::router::Router;
 use spline_types::Fault;
+use std::path::{Path, PathBuf};
 use tonic::{Request, Response};
 
 fn mds(addresses: &[&str]) -> Mds {
-    let config = ClientConfig {
-        mds: addresses.iter().map(|&a| a.into()).collect(),
-        ..ClientConfig::default()
-    };
-    Mds::new(
-        &config,
-        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())),
-    )
+    configured(addresses, None)
+}
+
+fn configured(addresses: &[&str], cluster_file: Option<PathBuf>) -> Mds {
+    let mds = addresses.iter().map(|&address| address.into()).collect();
+    let config = ClientConfig { mds, cluster_file, ..ClientConfig::default() };
+    Mds::new(&config, Arc::new(Metrics::register(&mut Default::default())))
 }
 
 #[tokio::test]
@@ -187,16 +187,8 @@ impl Server {
 
 const SESSION: (VolumeId, Epoch) = (VolumeId::new(3), Epoch::new(1));
 
-fn client(file: &std::path::Path, addresses: &[&String]) -> Mds {
-    let config = ClientConfig {
-        mds: addresses.iter().map(|&address| address.clone()).collect(),
-        cluster_file: Some(file.to_owned()),
-        ..ClientConfig::default()
-    };
-    Mds::new(
-        &config,
-        Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default())),
-    )
+fn client(file: &Path, addresses: &[&str]) -> Mds {
+    configured(addresses, Some(file.to_owned()))
 }
 
 async fn open(mds: &Mds) {

@@ -51,7 +51,6 @@ struct Entry {
     asked: Option<Instant>,
 }
 
-// No code under these locks can panic half way, so a poisoned one is usable.
 impl BitmapCache {
     /// The entry of a chunk. Must be taken before the request is sent from whose answer it learns.
     pub(super) fn of(&self, chunk: ChunkId) -> CachedBitmap {

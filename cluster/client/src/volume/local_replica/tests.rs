@@ -7,7 +7,7 @@ use super::*;
 use crate::eras::SessionEra;
 use crate::layer::{Layer, Segments};
 use crate::mds_types::{MetaError, RouteUpdate};
-use crate::metrics::Metrics;
+use crate::simulated::{answer, data_path};
 use spline_types::limits::CHUNK_BLOCK_BYTES as BLOCK;
 use spline_types::lock::Mutex;
 use spline_types::{
@@ -18,7 +18,7 @@ use spline_wire::chunk_messages::GRANT;
 use spline_wire::clone_payloads::encode_bitmap;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use tokio::time::{sleep, timeout_at};
 
 const SET: CopysetId = CopysetId::new(1);
@@ -131,8 +131,7 @@ impl Replicas {
         data: &[u8],
     ) -> Answer {
         let delays = std::mem::take(&mut self.state().next);
-        let mut answer =
-            Answer { result: Ok(Bytes::new()), leader_hint: None, replication: None, grant: None };
+        let mut answer = answer(Ok(Bytes::new()));
 
         if command.op.modifies() {
             let index = self.state().commit(command.range, data[0]);
@@ -162,7 +161,7 @@ impl Replicas {
             }
             _ => Err(Fault::Unavailable(Unavailable::NotLeader)),
         };
-        Answer { result, leader_hint: Some(LEADER), replication: None, grant: None }
+        Answer { leader_hint: Some(LEADER), ..answer(result) }
     }
 }
 
@@ -203,10 +202,7 @@ impl Network for Replicas {
 }
 
 async fn open(policy: OnUnavailable, layers: &[Layer]) -> Session<Replicas> {
-    let network = Arc::new(Replicas::default());
-    let metrics = Arc::new(Metrics::register(&mut Default::default()));
-    let path =
-        Session::new(Arc::default(), network, Arc::default(), metrics, policy, layers.into());
+    let path = data_path(Arc::new(Replicas::default()), policy, layers);
 
     path.routes.learn(&*path.network, &[SET]).await.expect("has routes");
     path.of(VOLUME, Epoch::new(1), Era::FIRST)
@@ -230,7 +226,8 @@ impl Session<Replicas> {
 
     fn plant_grant(&self, asked: Moment) {
         let applied = self.state().leader;
-        self.local_reads().of(SET).note_grant(Subject::Volume(ByteRange::EMPTY), applied, asked);
+        let subject = Subject::Volume(ByteRange::EMPTY);
+        self.local_reads.lock().of(SET).note_grant(subject, applied, asked);
     }
 
     /// Returns the first byte.
