@@ -61,13 +61,15 @@ use crate::config::Config;
 use buffer::BufferPool;
 use bytes::Bytes;
 use cluster::Cluster;
+use fnv::FnvHasher;
 use futures_util::future::BoxFuture;
 use spline_client::ClusterClient;
 use spline_link::{Identity, Loan};
 use spline_types::{
-    BlockRequest, ChunkserverId, CopysetId, Epoch, Extent, Fault, Geometry, MoveId, MoveRecord,
-    OnUnavailable, VolumeLimits, VolumeName,
+    BlockRequest, Epoch, Extent, Fault, Geometry, MoveId, MoveRecord, OnUnavailable, VolumeLimits,
+    VolumeName,
 };
+use std::hash::Hasher;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -79,6 +81,8 @@ pub(crate) mod doorbell;
 mod file;
 pub(crate) mod range_locks;
 mod rbd;
+#[cfg(test)]
+pub(crate) mod tests;
 
 pub use file::move_record_of;
 
@@ -420,6 +424,15 @@ pub(crate) fn replaced(name: impl std::fmt::Display, now: Identity, known: Ident
     ))
 }
 
+/// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result,
+/// and records of shared files contain it.
+fn hash(text: &str) -> u64 {
+    // Not `Hash::hash`, which would append a byte to the text.
+    let mut hasher = FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
+}
+
 /// Opens engines. There is one implementation for the gateway, [`Engines`], and others for tests.
 pub(crate) trait Opener: Send + Sync + 'static {
     /// Opens a volume. If it can not be written and nobody wants to write, it is opened for reading
@@ -463,7 +476,7 @@ pub(crate) trait Opener: Send + Sync + 'static {
 
     /// The id of the cluster whose volumes are open; `None` if there is none.
     fn cluster_id(&self) -> Option<String> {
-        None
+        Some(self.cluster_client()?.cluster_id()?.as_str().to_owned())
     }
 
     /// The client of the cluster; `None` if no metadata server is configured.
@@ -474,15 +487,6 @@ pub(crate) trait Opener: Send + Sync + 'static {
     /// Forgets the cluster's id. Called when no volume of the cluster is open and nobody waits to
     /// reopen one: the next volume may belong to another cluster.
     fn leave_cluster(&self) {}
-
-    /// The presumed leaders of at most `limit` copysets, as hints for the next process of this
-    /// gateway.
-    fn leaders(&self, _limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
-        Vec::new()
-    }
-
-    /// Adopts the previous process's hints about leaders.
-    fn adopt_leaders(&self, _leaders: &[(CopysetId, ChunkserverId)]) {}
 
     /// Waits until nothing of the volumes that were given back or handed over is left in this
     /// process. Called before it ends.
@@ -630,27 +634,13 @@ impl Opener for Engines {
         })
     }
 
-    fn cluster_id(&self) -> Option<String> {
-        self.cluster.as_ref()?.id()
-    }
-
     fn cluster_client(&self) -> Option<ClusterClient> {
-        self.cluster.as_ref().map(Cluster::client)
+        self.cluster.as_ref().map(|cluster| cluster.client.clone())
     }
 
     fn leave_cluster(&self) {
         if let Some(cluster) = &self.cluster {
-            cluster.leave();
-        }
-    }
-
-    fn leaders(&self, limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
-        self.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.leaders(limit))
-    }
-
-    fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
-        if let Some(cluster) = &self.cluster {
-            cluster.adopt_leaders(leaders);
+            cluster.client.leave_cluster();
         }
     }
 

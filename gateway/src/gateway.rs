@@ -126,20 +126,15 @@ impl Parts {
         let (links, servers) = (TaskTracker::new(), TaskTracker::new());
         let exit_decision = Arc::new(ExitDecision::default());
 
+        let text = |listen: Option<SocketAddr>| listen.map(|it| it.to_string()).unwrap_or_default();
         let handover = match launch {
             None => None,
             Some(launch) => Some(Arc::new(HandoverSender {
                 launch,
                 id: id.clone(),
                 link_socket: config.link_socket.display().to_string(),
-                admin_listen: config
-                    .admin_listen
-                    .map(|address| address.to_string())
-                    .unwrap_or_default(),
-                metrics_listen: config
-                    .metrics_listen
-                    .map(|address| address.to_string())
-                    .unwrap_or_default(),
+                admin_listen: text(config.admin_listen),
+                metrics_listen: text(config.metrics_listen),
                 listening: ListeningSockets {
                     links: listener.pass()?,
                     admin: admin.as_ref().map(Admin::pass).transpose()?,
@@ -182,15 +177,8 @@ impl Parts {
             servers.spawn(gone.clone().run_until_cancelled_owned(stopped).boxed());
 
             let mds = client.metadata_leader();
-            servers.spawn(
-                gone.clone()
-                    .run_until_cancelled_owned(wait_report::report(
-                        id.clone(),
-                        client,
-                        Arc::clone(&shared),
-                    ))
-                    .boxed(),
-            );
+            let waits = wait_report::report(id.clone(), client, Arc::clone(&shared));
+            servers.spawn(gone.clone().run_until_cancelled_owned(waits).boxed());
             at_socket = guard.relaying(Relay::new(&mds, |_| true));
             let sessions = Arc::clone(&registry);
             let cluster = Box::new(move || sessions.engines().cluster_id()?.parse().ok());
@@ -213,14 +201,8 @@ impl Parts {
         let admin_address = admin.as_ref().map(Admin::address);
         let service = Arc::new(Service::new(id.clone(), Arc::clone(&registry), mover, handover));
         if let Some(listener) = unix_listener::for_people(&config.admin_socket) {
-            servers.spawn(
-                serve_people(
-                    listener,
-                    service.guarded(&at_socket),
-                    [gone.clone(), committed.clone()],
-                )
-                .boxed(),
-            );
+            let over = [gone.clone(), committed.clone()];
+            servers.spawn(serve_people(listener, service.guarded(&at_socket), over).boxed());
         }
         if let Some(admin) = admin {
             servers.spawn(admin.serve(service.guarded(&guard), [gone.clone(), committed]).boxed());

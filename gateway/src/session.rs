@@ -16,7 +16,7 @@ pub(crate) mod registry;
 pub(crate) mod repeater;
 pub(crate) mod throttle;
 
-use crate::engine::{Content, Engine, EngineAnswer, EngineStatus, OpenMode, OpenOptions};
+use crate::engine::{Engine, EngineAnswer, EngineStatus, OpenOptions};
 use crate::metrics::VolumeMetrics;
 use admission::Admission;
 use bytes::Bytes;
@@ -326,13 +326,9 @@ impl Session {
         let traits = self.engine.traits();
         OpenOptions {
             read_only: traits.read_only,
-            force: false,
             resumes: Some(traits.epoch),
             known: Some(traits.identity),
-            kept: None,
-            gives_way: false,
-            mode: OpenMode::Alone,
-            content: Content::Valid,
+            ..OpenOptions::default()
         }
     }
 

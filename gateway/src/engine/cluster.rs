@@ -32,8 +32,8 @@ use spline_link::Identity;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::lock::{Mutex, RwLock};
 use spline_types::{
-    BlockRequest, BlockSize, ChunkId, ChunkOp, ChunkserverId, CopysetId, Epoch, Fault, Geometry,
-    MoveRecord, SegmentIndex, VolumeId, VolumeLimits, VolumeName,
+    BlockRequest, BlockSize, ChunkId, ChunkOp, CopysetId, Epoch, Fault, Geometry, MoveRecord,
+    SegmentIndex, VolumeId, VolumeLimits, VolumeName,
 };
 use split::Span;
 use std::collections::HashMap;
@@ -57,7 +57,7 @@ const SETTLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Opens volumes of the cluster.
 pub struct Cluster {
-    client: ClusterClient,
+    pub(super) client: ClusterClient,
     /// The gateway's stable name.
     gateway: String,
     leases: Arc<Leases>,
@@ -184,30 +184,6 @@ impl Cluster {
     /// Checks that a metadata server answers.
     pub(crate) async fn reach(&self) -> Result<(), OpenError> {
         self.client.renew(&self.gateway, &[]).await.map(drop).map_err(refused)
-    }
-
-    /// See [`ClusterClient::cluster_id`].
-    pub(crate) fn id(&self) -> Option<String> {
-        self.client.cluster_id().map(|id| id.as_str().to_owned())
-    }
-
-    pub(crate) fn client(&self) -> ClusterClient {
-        self.client.clone()
-    }
-
-    /// See [`ClusterClient::leave_cluster`].
-    pub(crate) fn leave(&self) {
-        self.client.leave_cluster();
-    }
-
-    /// See [`ClusterClient::leaders`].
-    pub(crate) fn leaders(&self, limit: usize) -> Vec<(CopysetId, ChunkserverId)> {
-        self.client.leaders(limit)
-    }
-
-    /// See [`ClusterClient::adopt_leaders`].
-    pub(crate) fn adopt_leaders(&self, leaders: &[(CopysetId, ChunkserverId)]) {
-        self.client.adopt_leaders(leaders);
     }
 
     /// Names the earlier sessions that read no more when `opened` sends its first command. The one

@@ -169,16 +169,26 @@ impl Rbd {
         }
     }
 
+    /// Runs `work`, which opens or creates the image, [`apart`] and for at most [`OPEN_LIMIT`].
+    async fn opening<T: Send + 'static>(
+        &self,
+        name: &VolumeName,
+        work: impl FnOnce() -> T + Send + 'static,
+        unwanted: impl FnOnce(T) + Send + 'static,
+    ) -> Result<T, OpenError> {
+        let entry = self.images.begin(name)?;
+        let work = move || {
+            let _entry = entry;
+            work()
+        };
+        timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| no_answer(name))?
+    }
+
     /// Creates an image, unless it exists.
     pub(crate) async fn create(&self, name: &VolumeName, bytes: u64) -> Result<(), OpenError> {
         let (cluster, at) = self.locate(name)?;
-        let opening = self.images.begin(name)?;
-        let work = move || {
-            let _opening = opening;
-            cluster.connections.create(&at, bytes)
-        };
-        let created =
-            timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| no_answer(name))??;
+        let work = move || cluster.connections.create(&at, bytes);
+        let created = self.opening(name, work, drop).await?;
         created.map_err(|error| refused(name.as_str(), &error))
     }
 
@@ -191,15 +201,9 @@ impl Rbd {
         let (cluster, at) = self.locate(name)?;
         let (holder, images, volume) =
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
-        let connections = Arc::clone(&cluster.connections);
         let work = {
-            let cluster = Arc::clone(&cluster);
-            let at = at.clone();
-            let opening = self.images.begin(name)?;
-            move || {
-                let _opening = opening;
-                open(&cluster, &at, &volume, &holder, &images, &options)
-            }
+            let (cluster, at) = (Arc::clone(&cluster), at.clone());
+            move || open(&cluster, &at, &volume, &holder, &images, &options)
         };
         let (holder, volume) = (Arc::clone(&self.holder), name.clone());
         let unwanted = move |ready: Result<ReadyImage, OpenError>| {
@@ -207,9 +211,8 @@ impl Rbd {
                 holder.give_back(&opened, &volume, entry.identity, &record);
             }
         };
-        let ready =
-            timeout(OPEN_LIMIT, apart(work, unwanted)).await.map_err(|_| no_answer(name))???;
-        Ok(self.engine(name, at, &cluster.config, connections, ready, true))
+        let ready = self.opening(name, work, unwanted).await??;
+        Ok(self.engine(name, at, &cluster, ready, true))
     }
 
     /// Opens an image whose lock an earlier process of this gateway still has.
@@ -221,25 +224,14 @@ impl Rbd {
         let (cluster, at) = self.locate(name)?;
         let (holder, images, volume) =
             (Arc::clone(&self.holder), Arc::clone(&self.images), name.clone());
-        let connections = Arc::clone(&cluster.connections);
-        let (identity, epoch) = (inherited.identity, inherited.epoch);
+        let (known, epoch) = (Some(inherited.identity), inherited.epoch);
 
         let work = {
-            let cluster = Arc::clone(&cluster);
-            let at = at.clone();
-            let opening = self.images.begin(name)?;
+            let (cluster, at) = (Arc::clone(&cluster), at.clone());
             move || {
-                let _opening = opening;
                 let purpose = if epoch.get() == 0 { Purpose::Read } else { Purpose::Write };
-                let mut ready = inspect(
-                    &cluster,
-                    &at,
-                    &volume,
-                    &images,
-                    Some(identity),
-                    Content::Valid,
-                    purpose,
-                )?;
+                let mut ready =
+                    inspect(&cluster, &at, &volume, &images, known, Content::Valid, purpose)?;
                 if purpose == Purpose::Write {
                     let last = holder.last(&ready.opened, &volume)?;
                     let ours = last.filter(|last| last.epoch == epoch);
@@ -254,21 +246,19 @@ impl Rbd {
                         takeover_notes::offer(&ready.opened, epoch).map_err(failed)?;
                     }
                 }
-                Ok(ready)
+                Ok::<_, OpenError>(ready)
             }
         };
 
-        let ready =
-            timeout(OPEN_LIMIT, apart(work, drop)).await.map_err(|_| no_answer(name))???;
-        Ok(self.engine(name, at, &cluster.config, connections, ready, false))
+        let ready = self.opening(name, work, drop).await??;
+        Ok(self.engine(name, at, &cluster, ready, false))
     }
 
     fn engine(
         &self,
         name: &VolumeName,
         at: ImageName,
-        config: &Ceph,
-        connections: Arc<Connections>,
+        cluster: &Cluster,
         ready: ReadyImage,
         is_ours: bool,
     ) -> Arc<dyn Engine> {
@@ -283,7 +273,7 @@ impl Rbd {
             identity: ready.entry.identity,
             epoch,
             run_since,
-            on_unavailable: config.on_unavailable,
+            on_unavailable: cluster.config.on_unavailable,
         };
 
         let size = usable(ready.length);
@@ -291,7 +281,7 @@ impl Rbd {
         let volume = Arc::new(Volume {
             name: name.clone(),
             at,
-            connections,
+            connections: Arc::clone(&cluster.connections),
             holder: Arc::clone(&self.holder),
             traits,
             record: ready.record,

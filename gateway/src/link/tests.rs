@@ -19,11 +19,11 @@ use spline_link::{
 };
 use spline_types::lock::Mutex;
 use spline_types::{
-    BlockOp, BlockSize, ByteRange, Completion, Epoch, Extent, Geometry, Invalid, OnUnavailable,
-    RequestId, VolumeLimits, VolumeName,
+    BlockOp, BlockSize, Completion, Epoch, Extent, Geometry, Invalid, OnUnavailable, RequestId,
+    VolumeLimits, VolumeName,
 };
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -37,46 +37,26 @@ fn gated_volume() -> Identity {
     Identity::new(0, 11).expect("not 0")
 }
 
+/// A hello that resumes names the gated engine's volume, a new one names none.
+fn plain_hello(volume: &str, instance: u64, mode: Mode) -> Hello {
+    Hello {
+        versions: VersionRange::OURS,
+        features: 0,
+        mode,
+        read_only: false,
+        force: false,
+        instance: InstanceId(instance),
+        identity: (mode != Mode::Open).then(gated_volume),
+        volume: volume.parse().expect("a name"),
+    }
+}
+
 /// nebd's side of a link.
 struct Nebd {
     stream: UnixStream,
 }
 
 impl Nebd {
-    /// A hello that resumes names the gated engine's volume, a new one names none.
-    async fn hello(
-        stream: UnixStream,
-        volume: &str,
-        instance: u64,
-        mode: Mode,
-        read_only: bool,
-    ) -> (Self, Welcome) {
-        let known = (mode != Mode::Open).then(gated_volume);
-        Self::knowing(stream, volume, instance, (mode, known), read_only).await
-    }
-
-    async fn knowing(
-        stream: UnixStream,
-        volume: &str,
-        instance: u64,
-        (mode, identity): (Mode, Option<Identity>),
-        read_only: bool,
-    ) -> (Self, Welcome) {
-        let volume: VolumeName = volume.parse().expect("a name");
-        let instance = InstanceId(instance);
-        let hello = Hello {
-            versions: VersionRange::OURS,
-            features: 0,
-            mode,
-            read_only,
-            force: false,
-            instance,
-            identity,
-            volume,
-        };
-        Self::saying(stream, &hello).await
-    }
-
     async fn saying(mut stream: UnixStream, hello: &Hello) -> (Self, Welcome) {
         stream.write_all(&hello.encode()).await.expect("sends");
         let mut bytes = Vec::new();
@@ -93,7 +73,7 @@ impl Nebd {
     }
 
     async fn open(stream: UnixStream, volume: &str, instance: u64, mode: Mode) -> Self {
-        let (nebd, welcome) = Self::hello(stream, volume, instance, mode, false).await;
+        let (nebd, welcome) = Self::saying(stream, &plain_hello(volume, instance, mode)).await;
         assert!(matches!(welcome, Welcome::Accepted(_)), "{welcome:?}");
         nebd
     }
@@ -138,32 +118,28 @@ impl Nebd {
 }
 
 fn request(id: u64, op: BlockOp, offset: u64, length: u64) -> BlockRequest {
-    BlockRequest {
-        id: RequestId::new(id),
-        op,
-        range: ByteRange::new(offset, length).expect("fits"),
-        fua: false,
-    }
+    BlockRequest { id: RequestId::new(id), ..crate::engine::tests::request(op, offset, length) }
 }
 
 fn done(id: u64) -> Option<(Message, Vec<u8>)> {
     Some((Message::Reply { id: RequestId::new(id), completion: Completion::Done(()) }, Vec::new()))
 }
 
-async fn file_gateway(dir: &Path, change: impl FnOnce(&mut Config)) -> (Gateway, String) {
-    let image = dir.join("disk");
+async fn file_gateway(change: impl FnOnce(&mut Config)) -> (TempDir, Gateway, String) {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let image = dir.path().join("disk");
     std::fs::File::create(&image).expect("creates").set_len(SIZE).expect("sizes");
     let mut config = Config {
-        link_socket: dir.join("gateway.sock"),
+        link_socket: dir.path().join("gateway.sock"),
         admin_listen: None,
         admin_socket: "".into(),
         mds: Vec::new(),
-        file_roots: vec![dir.to_owned()],
+        file_roots: vec![dir.path().to_owned()],
         ..Config::default()
     };
     change(&mut config);
     let gateway = Gateway::start(config, &mut Default::default()).await.expect("starts");
-    (gateway, format!("file:{}", image.display()))
+    (dir, gateway, format!("file:{}", image.display()))
 }
 
 async fn connect(gateway: &Gateway) -> UnixStream {
@@ -172,10 +148,9 @@ async fn connect(gateway: &Gateway) -> UnixStream {
 
 #[tokio::test]
 async fn a_file_is_served() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
-    let (mut nebd, welcome) =
-        Nebd::hello(connect(&gateway).await, &volume, 1, Mode::Open, false).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
+    let hello = plain_hello(&volume, 1, Mode::Open);
+    let (mut nebd, welcome) = Nebd::saying(connect(&gateway).await, &hello).await;
     let Welcome::Accepted(accepted) = welcome else { panic!("{welcome:?}") };
     assert_eq!((accepted.geometry.size, accepted.traits.volatile_cache), (SIZE, true));
 
@@ -203,7 +178,8 @@ async fn a_file_is_served() {
     assert_eq!(nebd.ask(7, BlockOp::Write, SIZE - 512, 1024, &[0; 1024]).await.0, past_end);
     assert_eq!(nebd.ask(8, BlockOp::Read, u64::MAX - 512, 512, &[]).await.0, past_end);
 
-    let (mut reader, _) = Nebd::hello(connect(&gateway).await, &volume, 2, Mode::Open, true).await;
+    let hello = Hello { read_only: true, ..plain_hello(&volume, 2, Mode::Open) };
+    let (mut reader, _) = Nebd::saying(connect(&gateway).await, &hello).await;
     let refused = reader.ask(1, BlockOp::Discard, 0, 4096, &[]).await.0;
     assert_eq!(refused, Completion::Failed(Fault::ReadOnly));
 
@@ -214,8 +190,7 @@ async fn a_file_is_served() {
 
 #[tokio::test]
 async fn every_request_of_a_burst_is_answered_once() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |config| config.inflight_requests = 8).await;
+    let (_dir, gateway, volume) = file_gateway(|config| config.inflight_requests = 8).await;
     let mut nebd = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
 
     let mut burst = Vec::new();
@@ -267,8 +242,7 @@ async fn every_request_of_a_burst_is_answered_once() {
 
 #[tokio::test]
 async fn what_breaks_the_contract_cuts_only_its_own_link() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
     let mut good = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
 
     for bytes in [&b"GET / HTTP/1.1\r\nHost: somewhere.example\r\n\r\n"[..], &[0; 300], &[0xff; 32]]
@@ -289,7 +263,8 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
     for (name, refusal) in
         [("file:/etc/passwd", Refusal::NotFound), ("no-such-volume", Refusal::NotFound)]
     {
-        let (_, welcome) = Nebd::hello(connect(&gateway).await, name, 4, Mode::Open, false).await;
+        let hello = plain_hello(name, 4, Mode::Open);
+        let (_, welcome) = Nebd::saying(connect(&gateway).await, &hello).await;
         assert!(
             matches!(&welcome, Welcome::Refused(refused) if refused.refusal == refusal),
             "{welcome:?}"
@@ -304,6 +279,7 @@ async fn what_breaks_the_contract_cuts_only_its_own_link() {
 const FENCED: u64 = 900;
 
 /// An engine whose requests end when the test says so. Logs all calls in order.
+#[derive(Clone)]
 struct Gated {
     /// The epoch; 0 like a file, which has no sessions.
     epoch: Epoch,
@@ -399,44 +375,64 @@ impl Engine for Gated {
     }
 }
 
-struct One(Arc<Gated>);
-
-impl Opener for One {
+impl Opener for Gated {
     fn open<'a>(
         &'a self,
         _: &'a VolumeName,
         _: OpenOptions,
     ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
-        let (log, gate) = (Arc::clone(&self.0.log), Arc::clone(&self.0.gate));
-        let (over, proofs) = (Arc::clone(&self.0.over), Arc::clone(&self.0.proofs));
-        let (renamed, away) = (Arc::clone(&self.0.renamed), Arc::clone(&self.0.away));
-        let (size, epoch, limits) = (Arc::clone(&self.0.size), self.0.epoch, self.0.limits.clone());
-        let status = if over.swap(false, Ordering::AcqRel) {
-            watch::Sender::new(EngineStatus { size: SIZE, lost: false })
-        } else {
-            self.0.status.clone()
-        };
+        let mut engine = self.clone();
+        if self.over.swap(false, Ordering::AcqRel) {
+            engine.status = watch::Sender::new(EngineStatus { size: SIZE, lost: false });
+        }
         Box::pin(async move {
-            if away.load(Ordering::Acquire) {
-                log.lock().push(("away", 0));
+            if self.away.load(Ordering::Acquire) {
+                self.log.lock().push(("away", 0));
                 return Err(OpenError::Unavailable("away".to_owned()));
             }
-            let engine =
-                Gated { epoch, log, gate, status, over, renamed, proofs, away, size, limits };
             Ok(Arc::new(engine) as Arc<dyn Engine>)
         })
     }
 
     fn leave_cluster(&self) {
-        self.0.log.lock().push(("leave cluster", 0));
+        self.log.lock().push(("leave cluster", 0));
     }
 
     fn stop(&self) {}
 }
 
+impl Links {
+    /// Links to the engines of `opener`, without threads of their own.
+    pub(crate) fn over(
+        opener: impl Opener,
+        limits: SessionLimits,
+        drain_limit: Duration,
+        leaving: CancellationToken,
+        page: &mut prometheus_client::registry::Registry,
+    ) -> Arc<Self> {
+        let metrics = Arc::new(Metrics::new(page));
+        Arc::new(Self {
+            refusals: Default::default(),
+            aliases: Default::default(),
+            registry: Arc::new(Registry::new(Box::new(opener), limits, metrics.clone(), leaving)),
+            metrics,
+            buffers: BufferPool::new(),
+            loops: Default::default(),
+            drain_limit,
+        })
+    }
+
+    /// nebd's end of a new connection.
+    fn connect(self: &Arc<Self>) -> UnixStream {
+        let (ours, theirs) = UnixStream::pair().expect("a pair");
+        tokio::spawn(serve(theirs, self.clone()));
+        ours
+    }
+}
+
 /// Links to a gated engine.
 struct Bench {
-    engine: Arc<Gated>,
+    engine: Gated,
     links: Arc<Links>,
     leaving: CancellationToken,
     metrics: prometheus_client::registry::Registry,
@@ -455,24 +451,11 @@ impl Bench {
         let size = Arc::new(AtomicU64::new(SIZE));
         let limits = watch::Sender::new(VolumeLimits::NONE);
         let engine = Gated { epoch, log, gate, status, over, renamed, proofs, away, size, limits };
-        let engine = Arc::new(engine);
         let mut page = prometheus_client::registry::Registry::default();
-        let metrics = Arc::new(Metrics::new(&mut page));
         let leaving = CancellationToken::new();
         let limits = SessionLimits { requests, bytes: 64 << 20, grace };
-        let opener = Box::new(One(Arc::clone(&engine)));
-        let registry =
-            Arc::new(Registry::new(opener, limits, Arc::clone(&metrics), leaving.clone()));
         let drain_limit = Duration::from_millis(200);
-        let links = Arc::new(Links {
-            refusals: Default::default(),
-            aliases: Default::default(),
-            registry,
-            metrics,
-            buffers: BufferPool::new(),
-            loops: Default::default(),
-            drain_limit,
-        });
+        let links = Links::over(engine.clone(), limits, drain_limit, leaving.clone(), &mut page);
         Self { engine, links, leaving, metrics: page }
     }
 
@@ -481,9 +464,7 @@ impl Bench {
     }
 
     async fn link_to(&self, volume: &str, instance: u64, mode: Mode) -> Nebd {
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        tokio::spawn(serve(theirs, Arc::clone(&self.links)));
-        Nebd::open(ours, volume, instance, mode).await
+        Nebd::open(self.links.connect(), volume, instance, mode).await
     }
 
     /// The log of requests and sessions.
@@ -537,10 +518,8 @@ async fn a_link_from_before_another_gateway_had_the_volume_is_refused() {
     let bench = Bench::new(16, Duration::from_secs(60));
     bench.link(1, Mode::Open).await;
     for (epoch, fits) in [(4, false), (5, true), (7, true)] {
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
         let mode = Mode::Resume { epoch: Epoch::new(epoch) };
-        match Nebd::hello(ours, "volume", 2, mode, false).await.1 {
+        match Nebd::saying(bench.links.connect(), &plain_hello("volume", 2, mode)).await.1 {
             Welcome::Accepted(_) => assert!(fits, "epoch={epoch}"),
             Welcome::Refused(refused) => {
                 assert!(!fits && refused.refusal == Refusal::Held, "{refused:?}");
@@ -558,9 +537,8 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
     for (mode, known, fits) in
         [(RESUME, 12, false), (Mode::Open, 12, false), (RESUME, 11, true), (Mode::Open, 11, true)]
     {
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-        match Nebd::knowing(ours, "volume", 2, (mode, Identity::new(0, known)), false).await.1 {
+        let hello = Hello { identity: Identity::new(0, known), ..plain_hello("volume", 2, mode) };
+        match Nebd::saying(bench.links.connect(), &hello).await.1 {
             Welcome::Accepted(accepted) => {
                 assert!(fits && accepted.identity == gated_volume(), "{mode:?}")
             }
@@ -574,9 +552,8 @@ async fn a_link_that_knows_another_volume_by_the_name_is_refused() {
     // After a rename the session still serves its volume, but not a nebd that knows only the name.
     bench.engine.renamed.store(true, Ordering::Release);
     for (known, fits) in [(None, false), (Some(gated_volume()), true)] {
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-        let welcome = Nebd::knowing(ours, "volume", 3, (Mode::Open, known), false).await.1;
+        let hello = Hello { identity: known, ..plain_hello("volume", 3, Mode::Open) };
+        let welcome = Nebd::saying(bench.links.connect(), &hello).await.1;
         let refused =
             matches!(&welcome, Welcome::Refused(why) if why.refusal == Refusal::Unavailable);
         assert_eq!(refused, !fits, "{welcome:?}");
@@ -607,9 +584,7 @@ async fn a_link_that_resumes_does_not_wait_for_anothers_proof() {
     let bench = Bench::new(16, Duration::from_secs(60));
     bench.link(1, Mode::Open).await;
     bench.engine.proofs.forget_permits(1000);
-    let (ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-    let beginning = tokio::spawn(async move { Nebd::open(ours, "volume", 2, Mode::Open).await });
+    let beginning = tokio::spawn(Nebd::open(bench.links.connect(), "volume", 2, Mode::Open));
     bench.until(|_| bench.proofs_asked() == 1).await;
     let resumed = tokio::time::timeout(Duration::from_secs(20), bench.link(1, RESUME)).await;
     let mut resumed = resumed.expect("does not wait for the metadata server");
@@ -626,8 +601,7 @@ async fn a_link_that_resumes_does_not_wait_for_anothers_proof() {
 #[tokio::test]
 async fn an_older_nebd_is_told_which_versions_there_are() {
     let bench = Bench::new(16, Duration::from_secs(60));
-    let (mut ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
+    let mut ours = bench.links.connect();
     // A complete hello of version 1, which is too short for version 3.
     ours.write_all(b"SPLH\x01\0\x01\0\0\0\0\0\0\0\0\0\x01\0\x01\0\0\0\0\0\x07\0\0\0\0\0\0\0v")
         .await
@@ -719,9 +693,7 @@ async fn a_session_ends_with_its_last_link() {
 
 #[tokio::test]
 async fn a_nebd_that_detaches_and_takes_nothing_does_not_keep_its_link() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) =
-        file_gateway(dir.path(), |config| config.session_grace = Duration::ZERO).await;
+    let (dir, gateway, volume) = file_gateway(|config| config.session_grace = Duration::ZERO).await;
     let mut nebd = Nebd::open(connect(&gateway).await, &volume, 1, Mode::Open).await;
     // More than a socket holds.
     for id in 0..4 {

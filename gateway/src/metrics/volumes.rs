@@ -183,72 +183,72 @@ impl Volumes {
         self.labelled.lock().retain(|_, volume| volume.is_news(now));
     }
 
+    fn metric(&self, kind: MetricType, encode: Encode) -> VolumesMetric {
+        VolumesMetric { volumes: self.clone(), kind, encode }
+    }
+
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "volume_request_latency",
             "From a request's last byte to its answer, by volume and operation",
             Unit::Seconds,
-            Latencies(self.clone()),
+            self.metric(MetricType::Histogram, latencies),
         );
         registry.register(
             "volume_faults",
             "Requests that failed with an error for the guest, by volume and fault",
-            Faults(self.clone()),
+            self.metric(MetricType::Counter, faults),
         );
         limits::register(self, registry);
         load::register(self, registry);
     }
 }
 
-/// Latencies by volume and operation, without operations that a volume has not seen.
-#[derive(Debug)]
-struct Latencies(Volumes);
+/// Encodes what one volume adds to a metric, from its label and its counters.
+type Encode = fn(&mut MetricEncoder<'_>, &str, &Counters) -> fmt::Result;
 
-impl EncodeMetric for Latencies {
+/// One metric of all volumes.
+#[derive(Debug)]
+struct VolumesMetric {
+    volumes: Volumes,
+    kind: MetricType,
+    encode: Encode,
+}
+
+impl EncodeMetric for VolumesMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counters) in self.0.shown() {
-            for (op, latency) in BlockOp::ALL
-                .iter()
-                .zip(&counters.latency)
-                .filter(|(_, latency)| !latency.is_empty())
-            {
-                latency.encode(
-                    encoder.encode_family(&[("volume", volume.as_str()), ("op", op.name())])?,
-                )?;
-            }
+        for (volume, counters) in self.volumes.shown() {
+            (self.encode)(&mut encoder, &volume, &counters)?;
         }
         Ok(())
     }
 
     fn metric_type(&self) -> MetricType {
-        MetricType::Histogram
+        self.kind
     }
+}
+
+/// Latencies by volume and operation, without operations that a volume has not seen.
+fn latencies(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    for (op, latency) in BlockOp::ALL.iter().zip(&counters.latency) {
+        if !latency.is_empty() {
+            latency.encode(encoder.encode_family(&[("volume", volume), ("op", op.name())])?)?;
+        }
+    }
+    Ok(())
 }
 
 /// Faults by volume. Faults that have not occurred are shown as 0, because an alert on an increase
 /// needs an earlier value.
-#[derive(Debug)]
-struct Faults(Volumes);
-
-impl EncodeMetric for Faults {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counters) in self.0.shown() {
-            for (fault, count) in Fault::ALL.iter().zip(&counters.faults) {
-                let count = count.load(Ordering::Relaxed);
-                if count > 0 || volume != OTHERS {
-                    let labels = [("volume", volume.as_str()), ("fault", fault.name())];
-                    encoder
-                        .encode_family(&labels)?
-                        .encode_counter::<NoLabelSet, _, u64>(&count, None)?;
-                }
-            }
+fn faults(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    for (fault, count) in Fault::ALL.iter().zip(&counters.faults) {
+        let count = count.load(Ordering::Relaxed);
+        if count > 0 || volume != OTHERS {
+            let labels = [("volume", volume), ("fault", fault.name())];
+            encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
         }
-        Ok(())
     }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Counter
-    }
+    Ok(())
 }
 
 #[cfg(test)]

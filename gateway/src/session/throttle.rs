@@ -185,8 +185,8 @@ impl<T> Held<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::tests::request;
     use crate::metrics::Metrics;
-    use spline_types::{ByteRange, RequestId};
     use std::future::poll_fn;
 
     fn throttle(limits: &str) -> (watch::Sender<VolumeLimits>, Arc<Throttle>) {
@@ -197,11 +197,6 @@ mod tests {
         (set, throttle)
     }
 
-    fn request(op: BlockOp) -> BlockRequest {
-        let range = ByteRange::new(0, 4096).expect("a range");
-        BlockRequest { id: RequestId::new(1), op, range, fua: false }
-    }
-
     async fn next(held: &mut Held<u32>) -> u32 {
         let next = poll_fn(|cx| held.poll_next(cx));
         tokio::time::timeout(Duration::from_secs(30), next).await.expect("in time")
@@ -210,8 +205,8 @@ mod tests {
     /// How many of `count` requests pass at once.
     fn passing(held: &mut Held<u32>, count: u32) -> u32 {
         held.look();
-        (0..count).filter(|it| held.pass(&request(BlockOp::Write), 4096, *it).is_some()).count()
-            as u32
+        let write = request(BlockOp::Write, 0, 4096);
+        (0..count).filter(|it| held.pass(&write, 4096, *it).is_some()).count() as u32
     }
 
     #[tokio::test]
@@ -219,7 +214,7 @@ mod tests {
         let (_set, throttle) = throttle("iops=100");
         let mut held = Held::new(&throttle);
         let passed = passing(&mut held, 30);
-        assert!(passed < 30 && held.pass(&request(BlockOp::Flush), 0, 99) == Some(99));
+        assert!(passed < 30 && held.pass(&request(BlockOp::Flush, 0, 4096), 0, 99) == Some(99));
         for expected in passed..30 {
             assert_eq!(next(&mut held).await, expected);
         }

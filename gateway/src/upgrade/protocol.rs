@@ -345,9 +345,5 @@ fn read_session(kind: u16, fields: &mut Reader<'_>) -> Result<SessionState, Mess
 
 /// Cuts a reason to [`REASON_BYTES_MAX`] bytes, between two characters.
 fn cut(reason: &str) -> &str {
-    let mut end = reason.len().min(REASON_BYTES_MAX);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    &reason[..end]
+    &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]
 }

@@ -162,7 +162,11 @@ impl HandoverReceiver {
             };
             ensure!(fits, ChannelError::Descriptors { message: message.name(), count });
             match message {
-                Message::Leaders(leaders) => registry.engines().adopt_leaders(&leaders),
+                Message::Leaders(leaders) => {
+                    if let Some(client) = registry.engines().cluster_client() {
+                        client.adopt_leaders(&leaders);
+                    }
+                }
                 Message::Session(state) => states.push((state, HandoverState { file: fds.pop() })),
                 Message::Prepare { sessions } => {
                     let count = states.len();

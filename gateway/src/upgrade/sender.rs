@@ -309,7 +309,8 @@ impl HandoverSender {
         };
         channel.send(&Message::Sockets(sockets), &fds).await?;
 
-        channel.send(&Message::Leaders(self.registry.engines().leaders(LEADERS_MAX)), &[]).await?;
+        let leaders = self.registry.engines().cluster_client().map(|it| it.leaders(LEADERS_MAX));
+        channel.send(&Message::Leaders(leaders.unwrap_or_default()), &[]).await?;
 
         for Offered { number, held, passed } in offered {
             let traits = held.session.engine.traits();

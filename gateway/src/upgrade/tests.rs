@@ -9,14 +9,12 @@ use super::sender::{Phase, Why};
 use super::version::VersionRange;
 use super::{HandoverSender, Launch, ListeningSockets, Predecessor, Reopening};
 use crate::config::Config;
-use crate::engine::buffer::BufferPool;
 use crate::engine::{
     Engine, EngineAnswer, EngineStatus, EngineTraits, HandoverState, InheritedVolume, OpenError,
     OpenOptions, Opener,
 };
 use crate::link::Links;
 use crate::link::listener::Listener;
-use crate::metrics::Metrics;
 use crate::session::registry::{Registry, SessionLimits};
 use crate::session::{Access, Caller};
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use spline_link::{Identity, InstanceId};
 use spline_types::lock::Mutex;
 use spline_types::{BlockRequest, BlockSize, Epoch, Fault, Geometry, OnUnavailable, VolumeName};
+use std::cell::Cell;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -190,27 +189,13 @@ struct Side {
 impl Side {
     fn new(refuses: Option<OpenError>) -> Self {
         let log = Log::default();
-        let metrics = Arc::new(Metrics::new(&mut prometheus_client::registry::Registry::default()));
         let limits =
             SessionLimits { requests: 16, bytes: 1 << 20, grace: Duration::from_secs(600) };
         let metadata: Arc<Metadata> = Arc::default();
         let source = Source { log: Arc::clone(&log), refuses, metadata: Arc::clone(&metadata) };
-        let registry = Arc::new(Registry::new(
-            Box::new(source),
-            limits,
-            Arc::clone(&metrics),
-            CancellationToken::new(),
-        ));
-        let links = Arc::new(Links {
-            refusals: Default::default(),
-            aliases: Default::default(),
-            loops: Default::default(),
-            registry: Arc::clone(&registry),
-            metrics,
-            buffers: BufferPool::new(),
-            drain_limit: Duration::from_secs(1),
-        });
-        Self { registry, links, log, metadata }
+        let (drain_limit, leaving) = (Duration::from_secs(1), CancellationToken::new());
+        let links = Links::over(source, limits, drain_limit, leaving, &mut Default::default());
+        Self { registry: Arc::clone(&links.registry), links, log, metadata }
     }
 
     /// Serves a volume without links.
@@ -226,6 +211,13 @@ impl Side {
     /// The calls of engines since this was last called.
     fn log(&self) -> Vec<String> {
         std::mem::take(&mut *self.log.lock())
+    }
+
+    /// As [`Self::log`], for calls whose order is open.
+    fn sorted_log(&self) -> Vec<String> {
+        let mut calls = self.log();
+        calls.sort();
+        calls
     }
 
     /// Epochs of the volumes that can be joined, by name.
@@ -265,7 +257,7 @@ struct Lab {
     config: Config,
     /// The old one's end of the channel; the new one's, until it is used.
     channel: Channel,
-    socket: Option<OwnedFd>,
+    socket: Cell<Option<OwnedFd>>,
     _listener: Listener,
     _dir: tempfile::TempDir,
 }
@@ -317,18 +309,34 @@ impl Lab {
             handover,
             config,
             channel,
-            socket: Some(socket),
+            socket: Cell::new(Some(socket)),
             _listener: listener,
             _dir: dir,
         }
     }
 
     /// Runs the new process from beginning to end. Returns its refusal, if it refuses.
-    async fn run_new(&self, socket: OwnedFd) -> anyhow::Result<()> {
-        let successor = Predecessor::at(socket).channel()?;
+    async fn run_new(&self) -> anyhow::Result<()> {
+        let successor = Predecessor::at(self.socket.take().expect("once")).channel()?;
         let (_sockets, entering) = successor.prepare(&self.config, &self.new.registry).await?;
         successor.enter(entering, &self.new.links, &TaskTracker::new()).await;
         Ok(())
+    }
+
+    /// Runs both processes to the end. Returns how many sessions were taken over.
+    async fn upgrade(&self) -> u32 {
+        let Self { handover, channel, .. } = self;
+        let old = async {
+            handover.prove(channel).await.expect("proves");
+            let (offered, held) = handover.prepare(channel, soon()).await.expect("prepares");
+            handover.decide(channel).expect("commits");
+            let taken = handover.commit(channel, &offered, 0).await.expect("commits");
+            std::mem::forget((offered, held));
+            taken.0
+        };
+        let (ended, sessions) = tokio::join!(self.run_new(), old);
+        ended.expect("takes over");
+        sessions
     }
 
     /// Runs the old process up to the commit.
@@ -344,19 +352,16 @@ impl Lab {
 
 #[tokio::test]
 async fn sessions_go_over_and_are_never_closed() {
-    let mut lab = Lab::new(None);
+    let lab = Lab::new(None);
     lab.old.serve("disk", 4, true).await;
     lab.old.serve("file:/a", 0, true).await;
-    let socket = lab.socket.take().expect("once");
 
     let old = async {
         lab.handover.prove(&lab.channel).await.expect("proves");
         let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
         assert_eq!(lab.new.served(), [], "nothing is served before the commit");
-        let mut told = lab.new.log();
-        told.sort();
         assert_eq!(
-            told,
+            lab.new.sorted_log(),
             ["adopt disk@5", "adopt file:/a@0"],
             "chunkservers must not hear of it yet"
         );
@@ -366,13 +371,11 @@ async fn sessions_go_over_and_are_never_closed() {
         std::mem::forget((offered, held));
     };
 
-    let (ended, ()) = tokio::join!(lab.run_new(socket), old);
+    let (ended, ()) = tokio::join!(lab.run_new(), old);
     ended.expect("takes over");
 
-    let mut told = lab.old.log();
-    told.sort();
     assert_eq!(
-        told,
+        lab.old.sorted_log(),
         [
             "leave disk@4",
             "leave file:/a@0",
@@ -384,9 +387,7 @@ async fn sessions_go_over_and_are_never_closed() {
     );
 
     assert_eq!(lab.new.served(), [("disk".to_owned(), 5), ("file:/a".to_owned(), 0)]);
-    let mut told = lab.new.log();
-    told.sort();
-    assert_eq!(told, ["serve disk@5", "serve file:/a@0"]);
+    assert_eq!(lab.new.sorted_log(), ["serve disk@5", "serve file:/a@0"]);
 
     assert!(lab.handover.committed.is_cancelled(), "the old one accepts nothing more");
     assert_eq!(lab.new.join("disk").await, 5);
@@ -397,23 +398,20 @@ async fn sessions_go_over_and_are_never_closed() {
 
 #[tokio::test]
 async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on() {
-    let mut lab = Lab::new(Some(OpenError::Unavailable("nobody answers".into())));
+    let lab = Lab::new(Some(OpenError::Unavailable("nobody answers".into())));
     lab.old.serve("disk", 4, true).await;
     lab.old.serve("file:/a", 0, true).await;
-    let socket = lab.socket.take().expect("once");
     lab.old.metadata.away.store(true, Ordering::Release);
 
-    let (ended, refused) = tokio::join!(lab.run_new(socket), lab.make_ready());
+    let (ended, refused) = tokio::join!(lab.run_new(), lab.make_ready());
     assert!(format!("{:#}", ended.expect_err("refuses")).contains("nobody answers"));
     let (phase, why) = refused.expect_err("is given up");
     assert_eq!(phase, Phase::Preparation);
     assert!(why.to_string().contains("can not open a volume: volume="), "{why}");
 
-    let mut told = lab.old.log();
-    told.sort();
     // The file's descriptor was only shared. The session of the cluster may have another epoch by
     // now, which no chunkserver learns.
-    assert_eq!(told, ["keep file:/a@0", "pass disk@4", "pass file:/a@0"]);
+    assert_eq!(lab.old.sorted_log(), ["keep file:/a@0", "pass disk@4", "pass file:/a@0"]);
     assert_eq!(
         (lab.old.join("disk").await, lab.old.join("file:/a").await),
         (4, 0),
@@ -435,38 +433,18 @@ async fn a_new_one_that_can_not_open_a_volume_is_refused_and_the_old_one_goes_on
 
 #[tokio::test]
 async fn a_volume_that_somebody_else_has_taken_does_not_stop_the_others() {
-    let mut lab = Lab::new(Some(OpenError::Held("open on another gateway".into())));
+    let lab = Lab::new(Some(OpenError::Held("open on another gateway".into())));
     lab.old.serve("disk", 4, true).await;
-    let socket = lab.socket.take().expect("once");
-    let old = async {
-        lab.handover.prove(&lab.channel).await.expect("proves");
-        let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
-        lab.handover.decide(&lab.channel).expect("commits");
-        let taken = lab.handover.commit(&lab.channel, &offered, 0).await.expect("commits");
-        assert_eq!(taken.0, 0, "none could be taken over");
-        std::mem::forget((offered, held));
-    };
-    let (ended, ()) = tokio::join!(lab.run_new(socket), old);
-    ended.expect("takes over");
+    assert_eq!(lab.upgrade().await, 0, "none could be taken over");
     assert_eq!(lab.new.served(), []);
     assert_eq!(lab.new.join("disk").await, 9, "finds out by itself");
 }
 
 #[tokio::test]
 async fn a_session_that_does_not_end_is_not_gone_on_with() {
-    let mut lab = Lab::new(None);
+    let lab = Lab::new(None);
     lab.old.serve("file:/a", 0, false).await;
-    let socket = lab.socket.take().expect("once");
-    let old = async {
-        lab.handover.prove(&lab.channel).await.expect("proves");
-        let (offered, held) = lab.handover.prepare(&lab.channel, soon()).await.expect("prepares");
-        lab.handover.decide(&lab.channel).expect("commits");
-        let taken = lab.handover.commit(&lab.channel, &offered, 0).await.expect("commits");
-        assert_eq!(taken.0, 0);
-        std::mem::forget((offered, held));
-    };
-    let (ended, ()) = tokio::join!(lab.run_new(socket), old);
-    ended.expect("takes over");
+    assert_eq!(lab.upgrade().await, 0);
     assert_eq!(
         lab.new.log(),
         ["adopt file:/a@0", "release file:/a@0"],
@@ -478,9 +456,7 @@ async fn a_session_that_does_not_end_is_not_gone_on_with() {
 #[tokio::test]
 async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
     let mut lab = Lab::new(None);
-    let socket = lab.socket.take().expect("once");
-    let (old, theirs) =
-        (std::mem::replace(&mut lab.channel, Channel::pair().expect("opens").0), socket);
+    let old = std::mem::replace(&mut lab.channel, Channel::pair().expect("opens").0);
 
     let state = |number, name: &str| {
         let (name, epoch) = (name.parse().expect("a name"), Epoch::new(4));
@@ -528,7 +504,7 @@ async fn an_old_one_that_dies_half_way_leaves_the_rest_to_be_opened_anew() {
         drop(old);
     };
 
-    let (ended, ()) = tokio::join!(lab.run_new(theirs), scripted);
+    let (ended, ()) = tokio::join!(lab.run_new(), scripted);
     ended.expect("goes on by itself");
     assert_eq!(lab.new.served(), [("b".to_owned(), 5)]);
     assert_eq!((lab.new.join("a").await, lab.new.join("b").await), (9, 5));
@@ -539,8 +515,7 @@ async fn another_gateways_config_is_refused_before_anything_is_touched() {
     let mut lab = Lab::new(None);
     lab.old.serve("disk", 4, true).await;
     lab.config.id = "another".into();
-    let socket = lab.socket.take().expect("once");
-    let (ended, refused) = tokio::join!(lab.run_new(socket), lab.make_ready());
+    let (ended, refused) = tokio::join!(lab.run_new(), lab.make_ready());
     assert!(ended.is_err());
     let (phase, why) = refused.expect_err("is given up");
     assert_eq!(phase, Phase::Proof);
@@ -602,16 +577,15 @@ async fn a_volume_whose_opening_hangs_is_named() {
 
 #[tokio::test]
 async fn a_new_one_that_dies_before_it_hears_of_the_commit_leaves_the_old_one_serving() {
-    let mut lab = Lab::new(None);
+    let lab = Lab::new(None);
     lab.old.serve("disk", 4, true).await;
-    let socket = lab.socket.take().expect("once");
     let made_ready = async {
         lab.handover.prove(&lab.channel).await.expect("proves");
         lab.handover.prepare(&lab.channel, soon()).await.expect("prepares")
     };
     let given = tokio::select! {
         given = made_ready => given,
-        ended = lab.run_new(socket) => panic!("it waits to be told: {ended:?}"),
+        ended = lab.run_new() => panic!("it waits to be told: {ended:?}"),
     };
     let why = lab.handover.decide(&lab.channel).expect_err("nobody hears it");
     assert!(why.to_string().contains("process ended"), "{why}");

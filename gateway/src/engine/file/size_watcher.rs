@@ -8,7 +8,7 @@
 use super::{File, FileEngine};
 use futures_util::FutureExt;
 use spline_types::lock::Mutex;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Time between checks. People resize files, and can wait a second.
@@ -28,7 +28,7 @@ struct Watched {
 impl SizeWatcher {
     /// Watches a file as long as its engine exists. Must be called in a runtime.
     pub(crate) fn watch(&self, engine: &FileEngine) {
-        let mut watched = lock(&self.0);
+        let mut watched = self.0.lock();
         watched.files.push(Arc::downgrade(&engine.file));
         if !std::mem::replace(&mut watched.running, true) {
             tokio::spawn(look_again_and_again(Arc::clone(&self.0)).boxed());
@@ -41,7 +41,7 @@ async fn look_again_and_again(watched: Arc<Mutex<Watched>>) {
     loop {
         tokio::time::sleep(PERIOD).await;
         let files = {
-            let mut watched = lock(&watched);
+            let mut watched = watched.lock();
             watched.files.retain(|file| file.strong_count() > 0);
             if watched.files.is_empty() {
                 watched.running = false;
@@ -54,10 +54,6 @@ async fn look_again_and_again(watched: Arc<Mutex<Watched>>) {
         // If a check fails, the next one makes up for it.
         let _ = tokio::task::spawn_blocking(look).await;
     }
-}
-
-fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
-    watched.lock()
 }
 
 #[cfg(test)]
@@ -127,12 +123,12 @@ mod tests {
                     .expect("in time")
                     .expect("is there");
             }
-            assert_eq!(lock(&sizes.0).files.len(), 3);
+            assert_eq!(sizes.0.lock().files.len(), 3);
             drop(engines);
-            while lock(&sizes.0).running {
+            while sizes.0.lock().running {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            assert!(lock(&sizes.0).files.is_empty());
+            assert!(sizes.0.lock().files.is_empty());
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::config::FileIo;
+use crate::engine::tests::request;
 use crate::engine::{OpenError, OpenOptions};
 use proptest::prelude::*;
-use spline_types::{ByteRange, Extent, RequestId};
+use spline_types::Extent;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,17 +21,17 @@ fn files(root: &Path, io: FileIo) -> Files {
     Files::new(vec![root.to_owned()], io, BufferPool::new()).waiting(Duration::from_millis(20))
 }
 
-fn request(op: BlockOp, offset: u64, length: u64) -> BlockRequest {
-    BlockRequest {
-        id: RequestId::new(1),
-        op,
-        range: ByteRange::new(offset, length).expect("fits"),
-        fua: false,
-    }
+fn open(files: &Files, path: &Path) -> Result<FileEngine, OpenError> {
+    files.open(path, &OpenOptions::default())
+}
+
+/// Executes a request without a payload.
+async fn ask(engine: &FileEngine, op: BlockOp, at: u64, bytes: u64) -> Result<EngineAnswer, Fault> {
+    engine.execute(request(op, at, bytes), Bytes::new()).await
 }
 
 async fn read(engine: &FileEngine, offset: u64, length: u64) -> Vec<u8> {
-    match engine.execute(request(BlockOp::Read, offset, length), Bytes::new()).await {
+    match ask(engine, BlockOp::Read, offset, length).await {
         Ok(EngineAnswer::Data(parts)) => parts.concat(),
         other => panic!("read answered {other:?}"),
     }
@@ -52,7 +53,7 @@ fn engines_over(dir: &Path, make: impl Fn(&Path)) -> Vec<(&'static str, PathBuf,
     let engine = |(io, way)| {
         let path = image(dir, way);
         make(&path);
-        let engine = files(dir, io).open(&path, &OpenOptions::default()).expect("opens");
+        let engine = open(&files(dir, io), &path).expect("opens");
         (way, path, engine)
     };
     [(FileIo::Direct, "direct"), (FileIo::Buffered, "buffered")].map(engine).into()
@@ -72,13 +73,10 @@ async fn what_is_written_is_read() {
             [vec![3; 4096], vec![1; 511], vec![2; 1026], vec![1; 8192 - 511 - 1026]].concat();
         assert!(data == expected, "{way} reads something else");
         assert!(read(&engine, 8191, 3).await == [3, 1, 1], "{way}");
-        assert_eq!(
-            engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await,
-            Ok(EngineAnswer::Done)
-        );
+        assert_eq!(ask(&engine, BlockOp::Flush, 0, 0).await, Ok(EngineAnswer::Done));
         engine.close().await;
         assert!(std::fs::read(&path).expect("reads")[4096..16384] == expected, "{way}");
-        let late = engine.execute(request(BlockOp::Read, 0, 512), Bytes::new()).await;
+        let late = ask(&engine, BlockOp::Read, 0, 512).await;
         assert_eq!(late, Err(Fault::Fenced), "{way}: nothing is served after the close");
     }
 }
@@ -94,7 +92,7 @@ async fn zeroed_and_discarded_ranges_read_as_zeros() {
         ] {
             for (offset, length) in [(4096, 8192), (5000, 9000), (100, 10)] {
                 write(&engine, 0, vec![9; 65536]).await;
-                let done = engine.execute(request(op, offset, length), Bytes::new()).await;
+                let done = ask(&engine, op, offset, length).await;
                 assert_eq!(done, Ok(EngineAnswer::Done), "{way} {op:?}");
                 let mut expected = vec![9; 65536];
                 expected[offset as usize..(offset + length) as usize].fill(0);
@@ -112,8 +110,7 @@ async fn status_tells_data_from_holes() {
     let dir = tempfile::tempdir().expect("temporary directory");
     for (way, _, engine) in engines(dir.path()) {
         write(&engine, 1 << 20, vec![1; 1 << 20]).await;
-        let status =
-            |offset, length| engine.execute(request(BlockOp::Status, offset, length), Bytes::new());
+        let status = |offset, length| ask(&engine, BlockOp::Status, offset, length);
         let (hole, data) = (Extent { length: 1 << 20, hole: true, zero: true }, 1 << 20);
         let data = Extent { length: data, hole: false, zero: false };
         let tail = Extent { length: 2 << 20, ..hole };
@@ -144,7 +141,7 @@ async fn all_of_a_file_is_served_whatever_its_length() {
             let mut whole = image.clone();
             whole.resize(size as usize, 0);
             assert!(read(&engine, 0, size).await == whole, "{way} bytes={bytes}");
-            let status = engine.execute(request(BlockOp::Status, 0, size), Bytes::new()).await;
+            let status = ask(&engine, BlockOp::Status, 0, size).await;
             let data = Extent { length: size, hole: false, zero: false };
             assert_eq!(status, Ok(EngineAnswer::Extents(vec![data])), "{way} bytes={bytes}");
 
@@ -156,7 +153,7 @@ async fn all_of_a_file_is_served_whatever_its_length() {
                 BlockOp::Flush,
             ] {
                 let range = if op == BlockOp::Flush { (0, 0) } else { (block, 512) };
-                let done = engine.execute(request(op, range.0, range.1), Bytes::new()).await;
+                let done = ask(&engine, op, range.0, range.1).await;
                 assert_eq!(done, Ok(EngineAnswer::Done), "{way} {op:?}");
                 whole[block as usize..].fill(0);
                 assert!(
@@ -194,10 +191,7 @@ async fn all_of_a_file_that_can_only_be_read_is_served() {
         let engine = files.serve(&path, opened);
         assert!(engine.traits().read_only);
         assert_eq!(read(&engine, 0, 1024).await, [[5; 700].as_slice(), &[0; 324]].concat());
-        assert_eq!(
-            engine.execute(request(BlockOp::Flush, 0, 0), Bytes::new()).await,
-            Ok(EngineAnswer::Done)
-        );
+        assert_eq!(ask(&engine, BlockOp::Flush, 0, 0).await, Ok(EngineAnswer::Done));
         engine.close().await;
     }
 }
@@ -207,14 +201,14 @@ async fn a_lock_that_is_let_go_of_soon_is_waited_for() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = image(dir.path(), "disk");
     let held = std::fs::File::open(&path).expect("opens");
-    held.lock();
+    held.lock().expect("locks");
     let files = files(dir.path(), FileIo::Direct);
-    assert!(matches!(files.open(&path, &OpenOptions::default()), Err(OpenError::Held(_))));
+    assert!(matches!(open(&files, &path), Err(OpenError::Held(_))));
     let files = files.waiting(Duration::from_secs(60));
     let (begun, opening) = std::sync::mpsc::channel();
     let opener = std::thread::spawn(move || {
         begun.send(()).expect("the test waits");
-        files.open(&path, &OpenOptions::default()).map(drop)
+        open(&files, &path).map(drop)
     });
     opening.recv().expect("begins");
     assert!(!opener.is_finished(), "nothing is opened while it is locked");
@@ -234,31 +228,25 @@ async fn a_file_is_opened_once_and_only_below_a_root() {
     std::os::unix::fs::symlink("disk", root.join("alias")).expect("links");
     let files = files(&root, FileIo::Direct);
 
-    let engine = files.open(&path, &OpenOptions::default()).expect("opens");
-    assert!(matches!(
-        files.open(&root.join("alias"), &OpenOptions::default()),
-        Err(OpenError::Held(_))
-    ));
+    let engine = open(&files, &path).expect("opens");
+    assert!(matches!(open(&files, &root.join("alias")), Err(OpenError::Held(_))));
     assert!(matches!(
         files.open(&path, &OpenOptions { read_only: true, ..OpenOptions::default() }),
         Err(OpenError::Held(_))
     ));
 
     engine.close().await;
-    files.open(&path, &OpenOptions::default()).expect("opens again").close().await;
+    open(&files, &path).expect("opens again").close().await;
 
     for bad in
         [&secret, &root.join("link"), &root.join("none"), &root.join("../outside/secret"), &root]
     {
-        let refused = files.open(bad, &OpenOptions::default()).err();
+        let refused = open(&files, bad).err();
         assert!(matches!(refused, Some(OpenError::NotFound(_))), "{} {refused:?}", bad.display());
     }
 
     std::fs::write(root.join("empty"), "").expect("writes");
-    assert!(matches!(
-        files.open(&root.join("empty"), &OpenOptions::default()),
-        Err(OpenError::NotFound(_))
-    ));
+    assert!(matches!(open(&files, &root.join("empty")), Err(OpenError::NotFound(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,11 +286,11 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (path, other) = (image(dir.path(), "disk"), image(dir.path(), "other"));
     let files = files(dir.path(), FileIo::Direct);
-    let old = files.open(&path, &OpenOptions::default()).expect("opens");
+    let old = open(&files, &path).expect("opens");
     let loan = old.lend(true).await.expect("lends");
     assert!(loan.direct.is_some() && old.release().await);
     drop(old);
-    let refused = files.open(&path, &OpenOptions::default()).map(drop);
+    let refused = open(&files, &path).map(drop);
     assert!(matches!(refused, Err(OpenError::Held(_))), "{refused:?}");
     let options = OpenOptions { kept: Some(Arc::new(loan.buffered)), ..OpenOptions::default() };
     let elsewhere =
@@ -313,7 +301,7 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
     );
     let new = files.open(&path, &options).expect("is recognised");
     new.close().await;
-    files.open(&path, &OpenOptions::default()).expect("is given back").close().await;
+    open(&files, &path).expect("is given back").close().await;
 }
 
 /// A nebd that borrowed a file for reading can not write it, whatever it does.
@@ -321,8 +309,7 @@ async fn a_file_that_its_borrower_has_kept_is_served_again() {
 async fn who_reads_gets_descriptors_for_reading() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let path = image(dir.path(), "disk");
-    let engine =
-        files(dir.path(), FileIo::Direct).open(&path, &OpenOptions::default()).expect("opens");
+    let engine = open(&files(dir.path(), FileIo::Direct), &path).expect("opens");
     let loan = engine.lend(false).await.expect("lends");
     for fd in [&loan.buffered, &loan.syncs].into_iter().chain(&loan.direct) {
         assert_eq!(rustix::io::pwrite(fd, &[1; 512], 0), Err(Errno::BADF));
@@ -339,7 +326,7 @@ async fn a_file_that_took_the_name_of_another_is_not_the_known_one() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let (path, other) = (image(dir.path(), "disk"), image(dir.path(), "other"));
     let files = files(dir.path(), FileIo::Direct);
-    let engine = files.open(&path, &OpenOptions::default()).expect("opens");
+    let engine = open(&files, &path).expect("opens");
     let known = OpenOptions { known: Some(engine.traits().identity), ..OpenOptions::default() };
     engine.close().await;
     files.open(&path, &known).expect("opens again").close().await;
@@ -352,7 +339,7 @@ async fn a_file_that_took_the_name_of_another_is_not_the_known_one() {
         "{refused:?}"
     );
     files.open(&moved, &known).expect("is the known one, wherever it is").close().await;
-    files.open(&path, &OpenOptions::default()).expect("was not kept").close().await;
+    open(&files, &path).expect("was not kept").close().await;
 }
 
 /// After concurrent writes to one file, each byte must have the value of its last writer.
@@ -438,8 +425,7 @@ proptest! {
                         _ => {
                             model[range].fill(0);
                             let op = BlockOp::WriteZeroes { no_hole: op == 2, fast: false };
-                            let zeroes = request(op, offset as u64, length as u64);
-                            let done = engine.execute(zeroes, Bytes::new()).await;
+                            let done = ask(&engine, op, offset as u64, length as u64).await;
                             assert_eq!(done, Ok(EngineAnswer::Done));
                         }
                     }
@@ -492,7 +478,7 @@ fn a_rename_elsewhere_does_not_fail_an_open() {
             }
         });
         while !renames.is_finished() {
-            files.open(&root.join("link"), &OpenOptions::default()).expect("opens");
+            open(&files, &root.join("link")).expect("opens");
         }
     });
 }

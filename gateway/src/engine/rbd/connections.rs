@@ -135,8 +135,6 @@ impl Drop for Share {
     }
 }
 
-impl ConnectionCell {}
-
 impl Connection {
     /// The client's address; empty if it has only opened images for reading.
     pub(super) fn address(&self) -> &str {

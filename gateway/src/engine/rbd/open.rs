@@ -10,13 +10,11 @@ use super::session_record::Record;
 use super::takeover::{Takeover, epoch_of};
 use super::volume::usable;
 use super::{Cluster, move_record};
-use crate::engine::{Content, OpenError, OpenMode, OpenOptions, replaced};
-use fnv::FnvHasher;
+use crate::engine::{Content, OpenError, OpenMode, OpenOptions, hash, replaced};
 use spline_link::Identity;
 use spline_rbd::{Errno, ImageName, RbdError};
 use spline_types::limits::VOLUME_BYTES_MAX;
 use spline_types::{Epoch, MoveRecord, VolumeName};
-use std::hash::Hasher;
 use std::sync::Arc;
 
 /// What an image is opened for.
@@ -211,14 +209,6 @@ fn identity(opened: &OpenImage, at: &ImageName) -> Result<Identity, RbdError> {
     );
     Identity::new(high | 1 << 63, low)
         .ok_or(RbdError::Call { call: "rbd_get_id", errno: Errno::INVAL })
-}
-
-/// FNV-1a, 64 bits. It must stay the same in every version, because running nebds know the result.
-fn hash(text: &str) -> u64 {
-    // Not `Hash::hash`, which would append a byte to the text.
-    let mut hasher = FnvHasher::default();
-    hasher.write(text.as_bytes());
-    hasher.finish()
 }
 
 #[cfg(test)]

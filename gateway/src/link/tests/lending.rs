@@ -8,6 +8,7 @@ use spline_link::{
 };
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -28,34 +29,15 @@ fn links_with(dir: &Path, iops: Option<u32>) -> (Arc<Links>, String) {
         |iops| Limit { volume: format!("file:{}", image.display()), iops, ..Limit::default() };
     let limits = iops.map(limit).into_iter().collect();
     let config = Config { file_roots: vec![root], mds: Vec::new(), limits, ..Config::default() };
-    let (buffers, mut page) = (BufferPool::new(), prometheus_client::registry::Registry::default());
-    let engines = Engines::new(&config, "gateway", buffers.clone(), &mut page);
-    let (metrics, leaving) = (Arc::new(Metrics::new(&mut page)), CancellationToken::new());
+    let mut page = prometheus_client::registry::Registry::default();
+    let engines = Engines::new(&config, "gateway", BufferPool::new(), &mut page);
     let limits = SessionLimits { requests: 16, bytes: 64 << 20, grace: Duration::from_secs(600) };
-    let registry = Registry::new(Box::new(engines), limits, Arc::clone(&metrics), leaving);
-    let links = Links {
-        refusals: Default::default(),
-        aliases: Default::default(),
-        registry: Arc::new(registry),
-        metrics,
-        buffers,
-        loops: Default::default(),
-        drain_limit: PATIENCE,
-    };
-    (Arc::new(links), format!("file:{}", image.display()))
+    let links = Links::over(engines, limits, PATIENCE, CancellationToken::new(), &mut page);
+    (links, format!("file:{}", image.display()))
 }
 
 fn hello(volume: &str, instance: u64, mode: Mode, identity: Option<Identity>) -> Hello {
-    Hello {
-        versions: VersionRange::OURS,
-        features: FEATURE_LEND,
-        mode,
-        read_only: false,
-        force: false,
-        instance: InstanceId(instance),
-        identity,
-        volume: volume.parse().expect("a name"),
-    }
+    Hello { features: FEATURE_LEND, identity, ..plain_hello(volume, instance, mode) }
 }
 
 /// Sends a hello. Returns the link, the welcome, and the descriptors that came with it.
@@ -64,8 +46,7 @@ async fn greet(
     hello: Hello,
     fds: &[BorrowedFd<'_>],
 ) -> (Nebd, Accepted, Vec<OwnedFd>) {
-    let (mut ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(links)));
+    let mut ours = links.connect();
     fd_passing::send(ours.as_fd(), &hello.encode(), fds).expect("sends");
     // Byte by byte, so that a frame that follows the welcome is not read with it.
     let (mut bytes, mut came, mut part) = (Vec::new(), Vec::new(), [0; 1]);
@@ -108,9 +89,7 @@ async fn a_file_is_lent_and_comes_back_when_it_is_asked_for() {
         let mut counts =
             LoanCounters { inflight: 3, inflight_bytes: 4096, ..LoanCounters::default() };
         counts.add(BlockOp::Write, 512, Duration::from_millis(1), None);
-        let payload = counts.encode();
-        let frame = Header { message: Message::Counts, payload: payload.len() as u32 }.encode();
-        nebd.stream.write_all(&[&frame[..], &payload].concat()).await.expect("sends");
+        nebd.send(Message::Counts, &counts.encode()).await;
         let session = links.registry.sessions().remove(0);
         soon(async {
             while session.loans.load() != (1, 3, 4096) {

@@ -31,15 +31,11 @@ struct RingNebd {
 static INSTANCES: AtomicU64 = AtomicU64::new(1);
 
 fn hello(volume: &str, versions: VersionRange) -> Hello {
+    let instance = INSTANCES.fetch_add(1, Ordering::Relaxed);
     Hello {
         versions,
         features: FEATURE_RING | 1 << 40,
-        mode: Mode::Open,
-        read_only: false,
-        force: false,
-        instance: InstanceId(INSTANCES.fetch_add(1, Ordering::Relaxed)),
-        identity: None,
-        volume: volume.parse().expect("a name"),
+        ..plain_hello(volume, instance, Mode::Open)
     }
 }
 
@@ -104,6 +100,13 @@ impl RingNebd {
         (answer.completion, answer.payload)
     }
 
+    /// The gateway tells what a link that it has resumed must know.
+    async fn expect_resumed(&mut self, size: u64) {
+        for message in [Message::Renewed { epoch: Epoch::new(7) }, Message::Resized { size }] {
+            assert_eq!(self.control.next().await, Some((message, Vec::new())));
+        }
+    }
+
     /// The gateway has closed the link.
     async fn expect_cut(&mut self) {
         assert_eq!(tokio::time::timeout(PATIENCE, self.control.next()).await.expect("ends"), None);
@@ -118,8 +121,7 @@ const DONE: (Completion, u32) = (Completion::Done(()), 0);
 
 #[tokio::test]
 async fn a_file_is_served_from_shared_memory() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
     let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
 
     // Aligned and unaligned, in one piece and in many, without overlaps.
@@ -169,8 +171,7 @@ async fn a_file_is_served_from_shared_memory() {
 
 #[tokio::test]
 async fn a_burst_in_a_ring_is_answered_once_each() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |config| config.inflight_requests = 8).await;
+    let (_dir, gateway, volume) = file_gateway(|config| config.inflight_requests = 8).await;
     let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
     let mut open = std::collections::BTreeSet::new();
     for id in 0..600u64 {
@@ -191,8 +192,7 @@ async fn a_burst_in_a_ring_is_answered_once_each() {
 
 #[tokio::test]
 async fn memory_that_could_vanish_is_served_and_what_has_vanished_fails() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
     let mut nebd = RingNebd::open(connect(&gateway).await, &volume).await;
     let loose =
         rustix::fs::memfd_create("loose", rustix::fs::MemfdFlags::CLOEXEC).expect("creates");
@@ -218,8 +218,7 @@ async fn memory_that_could_vanish_is_served_and_what_has_vanished_fails() {
 
 #[tokio::test]
 async fn what_makes_no_sense_cuts_the_link_and_no_other() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
     let mut other = RingNebd::open(connect(&gateway).await, &volume).await;
 
     type Act = fn(&mut RingNebd);
@@ -260,8 +259,7 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
 
 #[tokio::test]
 async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
 
     let (mut ring, fds) = NebdRing::create().expect("creates");
     let list = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
@@ -297,8 +295,7 @@ async fn a_nebd_that_takes_no_answers_is_cut_and_nothing_of_it_stays() {
 
 #[tokio::test]
 async fn who_brings_no_good_ring_is_served_over_the_socket() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
 
     let fds = || NebdRing::create().expect("creates").1;
     let list = |fds: &RingFds| -> Vec<OwnedFd> {
@@ -329,8 +326,7 @@ async fn who_brings_no_good_ring_is_served_over_the_socket() {
 
 #[tokio::test]
 async fn a_hello_with_more_descriptors_than_a_ring_has_is_cut() {
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let (gateway, volume) = file_gateway(dir.path(), |_| {}).await;
+    let (_dir, gateway, volume) = file_gateway(|_| {}).await;
     let fds = NebdRing::create().expect("creates").1;
     let four =
         [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd(), fds.memory.as_fd()];
@@ -345,9 +341,7 @@ async fn a_hello_with_more_descriptors_than_a_ring_has_is_cut() {
 #[tokio::test]
 async fn a_volume_that_grows_while_its_link_goes_over_is_told() {
     let bench = Bench::new(64, Duration::from_secs(60));
-    let (ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-    let mut nebd = RingNebd::open(ours, "volume").await;
+    let mut nebd = RingNebd::open(bench.links.connect(), "volume").await;
     let frozen = freeze(&bench, Duration::from_millis(50)).await.expect("is given away");
     bench.engine.size.store(2 * SIZE, Ordering::Release);
     let session = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
@@ -360,11 +354,7 @@ async fn a_volume_that_grows_while_its_link_goes_over_is_told() {
     assert_eq!(writer.process, Some(std::process::id() as i32));
     tokio::spawn(resumed);
     hears.await.expect("it is gone on with");
-    assert_eq!(
-        nebd.control.next().await,
-        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
-    );
-    assert_eq!(nebd.control.next().await, Some((Message::Resized { size: 2 * SIZE }, Vec::new())));
+    nebd.expect_resumed(2 * SIZE).await;
 }
 
 /// Freezes the only link of the bench's session.
@@ -382,9 +372,7 @@ async fn requests_that_wait_for_their_turn_go_with_the_link() {
     const COUNT: u64 = 100;
     let bench = Bench::new(64, Duration::from_secs(60));
     bench.engine.limits.send_replace("iops=10".parse().expect("limits"));
-    let (ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-    let mut nebd = RingNebd::open(ours, "volume").await;
+    let mut nebd = RingNebd::open(bench.links.connect(), "volume").await;
 
     // The engine ends these at once.
     let mut open: std::collections::BTreeSet<u64> = (1000..1000 + COUNT).collect();
@@ -433,9 +421,7 @@ fn small(id: u64, op: BlockOp) -> (BlockRequest, Vec<Piece>) {
 
 /// A link on which every operation is running, with ids from 1 on.
 async fn busy(bench: &Bench) -> RingNebd {
-    let (ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-    let mut nebd = RingNebd::open(ours, "volume").await;
+    let mut nebd = RingNebd::open(bench.links.connect(), "volume").await;
     for (id, op) in (1..).zip(EACH) {
         let (request, pieces) = small(id, op);
         nebd.push(&request, &pieces);
@@ -475,11 +461,7 @@ async fn a_link_is_given_away_and_gone_on_with() {
     tokio::spawn(resume(frozen, session, Arc::clone(&bench.links), begun));
     hears.await.expect("it is gone on with");
 
-    assert_eq!(
-        nebd.control.next().await,
-        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
-    );
-    assert_eq!(nebd.control.next().await, Some((Message::Resized { size: SIZE }, Vec::new())));
+    nebd.expect_resumed(SIZE).await;
     assert_eq!(nebd.next().await.id.get(), 1004);
     for (id, op) in (1..).zip(EACH) {
         let (request, pieces) = small(id, op);
@@ -580,9 +562,7 @@ async fn what_is_read_for_a_nebd_that_has_left_goes_nowhere() {
 #[tokio::test]
 async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_then() {
     let bench = Bench::new(64, Duration::from_secs(60));
-    let (ours, theirs) = UnixStream::pair().expect("a pair");
-    tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-    let mut nebd = RingNebd::open(ours, "volume").await;
+    let mut nebd = RingNebd::open(bench.links.connect(), "volume").await;
     let old = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
 
     bench.engine.away.store(true, Ordering::Release);
@@ -601,11 +581,7 @@ async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_t
     reopening.ended().await;
     let answer = nebd.next().await;
     assert_eq!((answer.id.get(), answer.completion), (1, Completion::Withdrawn));
-    assert_eq!(
-        nebd.control.next().await,
-        Some((Message::Renewed { epoch: Epoch::new(7) }, Vec::new()))
-    );
-    assert_eq!(nebd.control.next().await, Some((Message::Resized { size: SIZE }, Vec::new())));
+    nebd.expect_resumed(SIZE).await;
 
     bench.engine.gate.add_permits(1);
     assert_eq!(nebd.ask(1, BlockOp::Write, 0, 512, &page).await, DONE);

@@ -14,19 +14,8 @@ struct Try {
 /// Tries hellos of this process one after the other.
 async fn all(bench: &Bench, tries: impl IntoIterator<Item = Try>) {
     for (instance, Try { mode, read_only, features, fits }) in (100..).zip(tries) {
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
-        let hello = Hello {
-            versions: VersionRange::OURS,
-            features,
-            mode,
-            read_only,
-            force: false,
-            instance: InstanceId(instance),
-            identity: (mode != Mode::Open).then(gated_volume),
-            volume: "volume".parse().expect("a name"),
-        };
-        match Nebd::saying(ours, &hello).await.1 {
+        let hello = Hello { features, read_only, ..plain_hello("volume", instance, mode) };
+        match Nebd::saying(bench.links.connect(), &hello).await.1 {
             Welcome::Accepted(_) => assert!(fits, "{hello:?}"),
             Welcome::Refused(refused) => {
                 assert!(!fits && refused.refusal == Refusal::Held, "{hello:?} {refused:?}");

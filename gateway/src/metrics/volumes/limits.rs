@@ -2,8 +2,8 @@
 //!
 //! Used by [`volumes`](super). Volumes that never had limits are left out.
 
-use super::{OTHERS, Volumes};
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use super::{Counters, OTHERS, Volumes};
+use prometheus_client::encoding::{MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use spline_types::VolumeLimits;
@@ -36,93 +36,69 @@ impl LimitCounters {
         *self.limits.lock() = Some(limits);
     }
 
-    fn limits(&self) -> VolumeLimits {
-        self.limits.lock().as_ref().map_or(VolumeLimits::NONE, |limits| *limits.borrow())
+    fn limits(&self, volume: &str) -> VolumeLimits {
+        let limits = self.limits.lock();
+        // Volumes that are counted together have no common limits.
+        limits.as_ref().filter(|_| volume != OTHERS).map_or(VolumeLimits::NONE, |it| *it.borrow())
+    }
+
+    fn shows_held(&self, volume: &str) -> bool {
+        self.count() > 0 || self.limits(volume).is_limited()
     }
 }
 
 pub(super) fn register(volumes: &Volumes, registry: &mut Registry) {
-    let shown = |what| LimitMetric { volumes: volumes.clone(), what };
     registry.register(
         "volume_held_requests",
         "Requests that had to wait because of the volume's limits",
-        shown(LimitMetricKind::Held),
+        volumes.metric(MetricType::Counter, held),
     );
     registry.register_with_unit(
         "volume_held",
         "Time for which they had to wait, all together",
         Unit::Seconds,
-        shown(LimitMetricKind::HeldTime),
+        volumes.metric(MetricType::Counter, held_time),
     );
     registry.register(
         "volume_iops_limit",
         "Requests per second that the volume may do",
-        shown(LimitMetricKind::Iops),
+        volumes.metric(MetricType::Gauge, iops),
     );
     registry.register_with_unit(
         "volume_bandwidth_limit",
         "Data that the volume may read and write per second",
         Unit::Bytes,
-        shown(LimitMetricKind::Bandwidth),
+        volumes.metric(MetricType::Gauge, bandwidth),
     );
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum LimitMetricKind {
-    Held,
-    HeldTime,
-    Iops,
-    Bandwidth,
+fn held(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    if counters.limited.shows_held(volume) {
+        let labels = [("volume", volume)];
+        let held = counters.limited.count();
+        encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&held, None)?;
+    }
+    Ok(())
 }
 
-/// One metric of all volumes.
-#[derive(Debug)]
-struct LimitMetric {
-    volumes: Volumes,
-    what: LimitMetricKind,
+fn held_time(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    if counters.limited.shows_held(volume) {
+        let labels = [("volume", volume)];
+        let time =
+            Duration::from_nanos(counters.limited.held_nanos.load(Ordering::Relaxed)).as_secs_f64();
+        encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&time, None)?;
+    }
+    Ok(())
 }
 
-impl EncodeMetric for LimitMetric {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counters) in self.volumes.shown() {
-            let (counters, limits) = (&counters.limited, counters.limited.limits());
-            let held = counters.held.load(Ordering::Relaxed);
-            let labels = [("volume", volume.as_str())];
-            // Volumes that are counted together have no common limits.
-            let has_limits = volume != OTHERS && limits.is_limited();
-            let gauge = match self.what {
-                LimitMetricKind::Held | LimitMetricKind::HeldTime if held == 0 && !has_limits => {
-                    continue;
-                }
-                LimitMetricKind::Held => {
-                    let mut encoder = encoder.encode_family(&labels)?;
-                    encoder.encode_counter::<NoLabelSet, _, u64>(&held, None)?;
-                    continue;
-                }
-                LimitMetricKind::HeldTime => {
-                    let time = Duration::from_nanos(counters.held_nanos.load(Ordering::Relaxed))
-                        .as_secs_f64();
-                    encoder
-                        .encode_family(&labels)?
-                        .encode_counter::<NoLabelSet, _, u64>(&time, None)?;
-                    continue;
-                }
-                LimitMetricKind::Iops => limits.iops.map(u64::from),
-                LimitMetricKind::Bandwidth => limits.bandwidth.map(|bandwidth| bandwidth.0),
-            };
-            if let Some(limit) = gauge.filter(|_| has_limits) {
-                encoder.encode_family(&labels)?.encode_gauge(&limit)?;
-            }
-        }
-        Ok(())
-    }
+fn iops(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    let Some(limit) = counters.limited.limits(volume).iops else { return Ok(()) };
+    encoder.encode_family(&[("volume", volume)])?.encode_gauge(&u64::from(limit))
+}
 
-    fn metric_type(&self) -> MetricType {
-        match self.what {
-            LimitMetricKind::Held | LimitMetricKind::HeldTime => MetricType::Counter,
-            LimitMetricKind::Iops | LimitMetricKind::Bandwidth => MetricType::Gauge,
-        }
-    }
+fn bandwidth(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    let Some(limit) = counters.limited.limits(volume).bandwidth else { return Ok(()) };
+    encoder.encode_family(&[("volume", volume)])?.encode_gauge(&limit.0)
 }
 
 #[cfg(test)]

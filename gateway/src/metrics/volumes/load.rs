@@ -5,7 +5,7 @@
 //! somebody looks.
 
 use super::{Counters, OTHERS, Volumes};
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::encoding::{MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use spline_link::loan_counters::LATENCIES;
@@ -97,53 +97,29 @@ pub(super) fn register(volumes: &Volumes, registry: &mut Registry) {
         "volume_data",
         "Data of requests that succeeded, by volume and operation",
         Unit::Bytes,
-        Data(volumes.clone()),
+        volumes.metric(MetricType::Counter, data),
     );
     registry.register(
         "volume_inflight_requests",
         "Requests in flight, by volume",
-        Requests(volumes.clone()),
+        volumes.metric(MetricType::Gauge, requests),
     );
 }
 
-#[derive(Debug)]
-struct Data(Volumes);
-
-impl EncodeMetric for Data {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counters) in self.0.shown() {
-            for op in WITH_DATA {
-                let bytes = counters.bytes[op.index()].load(Ordering::Relaxed);
-                if bytes > 0 || volume != OTHERS {
-                    let labels = [("volume", volume.as_str()), ("op", op.name())];
-                    encoder
-                        .encode_family(&labels)?
-                        .encode_counter::<NoLabelSet, _, u64>(&bytes, None)?;
-                }
-            }
+fn data(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    for op in WITH_DATA {
+        let bytes = counters.bytes[op.index()].load(Ordering::Relaxed);
+        if bytes > 0 || volume != OTHERS {
+            let labels = [("volume", volume), ("op", op.name())];
+            encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&bytes, None)?;
         }
-        Ok(())
     }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Counter
-    }
+    Ok(())
 }
 
-#[derive(Debug)]
-struct Requests(Volumes);
-
-impl EncodeMetric for Requests {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        for (volume, counters) in self.0.shown() {
-            if let Some(requests) = counters.inflight.now() {
-                encoder.encode_family(&[("volume", volume.as_str())])?.encode_gauge(&requests)?;
-            }
-        }
-        Ok(())
+fn requests(encoder: &mut MetricEncoder<'_>, volume: &str, counters: &Counters) -> fmt::Result {
+    if let Some(requests) = counters.inflight.now() {
+        encoder.encode_family(&[("volume", volume)])?.encode_gauge(&requests)?;
     }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Gauge
-    }
+    Ok(())
 }

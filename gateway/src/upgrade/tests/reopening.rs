@@ -115,9 +115,10 @@ async fn a_session_that_another_gateway_has_taken_is_counted_as_lost() {
     side.metadata.held.store(true, Ordering::Release);
     side.metadata.answers.add_permits(2);
     reopening.ended().await;
-    let mut told = side.log();
-    told.sort();
-    assert_eq!(told, ["close disk@4", "close other@4", "leave disk@4", "leave other@4"]);
+    assert_eq!(
+        side.sorted_log(),
+        ["close disk@4", "close other@4", "leave disk@4", "leave other@4"]
+    );
     assert_eq!(side.served(), []);
     assert_eq!(side.links.metrics.sessions_lost.get(), 2);
     // A session that ends by itself is settled in the same way.

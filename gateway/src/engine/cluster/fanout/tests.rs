@@ -1,8 +1,9 @@
 //! Fan-out over a volume with chunks in memory.
 
 use super::*;
+use crate::engine::tests::request;
 use spline_types::lock::Mutex;
-use spline_types::{BlockOp, ChunkIndex, RequestId};
+use spline_types::{BlockOp, ChunkIndex};
 use std::collections::{HashMap, HashSet};
 
 /// Chunks in memory; a chunk's copyset is its index plus 1.
@@ -75,17 +76,13 @@ impl Chunks for Memory {
     }
 }
 
-fn request(op: BlockOp, offset: u64, length: u64) -> BlockRequest {
-    BlockRequest {
-        id: RequestId::new(1),
-        op,
-        range: ByteRange::new(offset, length).expect("fits"),
-        fua: false,
-    }
+/// Executes a request without a payload.
+async fn ask(memory: &Memory, op: BlockOp, at: u64, bytes: u64) -> Result<EngineAnswer, Fault> {
+    execute(memory, request(op, at, bytes), Bytes::new()).await
 }
 
 async fn read(memory: &Memory, offset: u64, length: u64) -> Vec<u8> {
-    match execute(memory, request(BlockOp::Read, offset, length), Bytes::new()).await {
+    match ask(memory, BlockOp::Read, offset, length).await {
         Ok(EngineAnswer::Data(parts)) => parts.concat(),
         other => panic!("read answered {other:?}"),
     }
@@ -119,13 +116,10 @@ async fn segments_that_are_not_there_cost_no_io() {
         BlockOp::Cache,
     ] {
         let range = if op == BlockOp::Flush { 0 } else { 60 << 40 };
-        assert_eq!(
-            execute(&memory, request(op, 0, range), Bytes::new()).await,
-            Ok(EngineAnswer::Done)
-        );
+        assert_eq!(ask(&memory, op, 0, range).await, Ok(EngineAnswer::Done));
     }
 
-    let status = execute(&memory, request(BlockOp::Status, 4096, 60 << 40), Bytes::new()).await;
+    let status = ask(&memory, BlockOp::Status, 4096, 60 << 40).await;
     let hole = Extent { length: STATUS_BYTES_MAX, hole: true, zero: true };
     assert_eq!(status, Ok(EngineAnswer::Extents(vec![hole])));
 
@@ -133,10 +127,7 @@ async fn segments_that_are_not_there_cost_no_io() {
     assert!(memory.segments.lock().is_empty());
 
     let keep = BlockOp::WriteZeroes { no_hole: true, fast: false };
-    assert_eq!(
-        execute(&memory, request(keep, 0, 4096), Bytes::new()).await,
-        Ok(EngineAnswer::Done)
-    );
+    assert_eq!(ask(&memory, keep, 0, 4096).await, Ok(EngineAnswer::Done));
     assert_eq!(memory.segments.lock().len(), 1, "space that is to be kept is allocated");
 }
 
@@ -146,8 +137,7 @@ async fn extents_of_chunks_and_holes_are_joined() {
     let chunk = u64::from(CHUNK_BYTES);
     let data = Bytes::from(vec![1; 4096]);
     execute(&memory, request(BlockOp::Write, chunk, 4096), data).await.expect("writes");
-    let status =
-        execute(&memory, request(BlockOp::Status, 0, SEGMENT_BYTES + chunk), Bytes::new()).await;
+    let status = ask(&memory, BlockOp::Status, 0, SEGMENT_BYTES + chunk).await;
     let hole = |length| Extent { length, hole: true, zero: true };
     let data = Extent { length: chunk, hole: false, zero: false };
     let expected = vec![hole(chunk), data, hole(SEGMENT_BYTES - chunk)];
@@ -158,10 +148,10 @@ async fn extents_of_chunks_and_holes_are_joined() {
 async fn a_fault_of_one_span_waits_for_the_others() {
     let memory = Memory { broken: Some(ChunkIndex::new(1)), ..Memory::default() };
     let length = 3 * u64::from(CHUNK_BYTES);
-    let written = execute(&memory, request(BlockOp::Discard, 0, length), Bytes::new()).await;
+    let written = ask(&memory, BlockOp::Discard, 0, length).await;
     assert_eq!(written, Ok(EngineAnswer::Done), "nothing is allocated, nothing is asked");
     memory.allocate(SegmentIndex::new(0)).await.expect("allocates");
-    let discarded = execute(&memory, request(BlockOp::Discard, 0, length), Bytes::new()).await;
+    let discarded = ask(&memory, BlockOp::Discard, 0, length).await;
     assert_eq!(discarded, Err(Fault::Corrupt));
     assert_eq!(memory.asked.lock().len(), 3, "all spans have ended");
 }

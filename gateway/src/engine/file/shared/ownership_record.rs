@@ -5,10 +5,9 @@
 //!
 //! Versions: 1, the first.
 
-use fnv::FnvHasher;
+use crate::engine::hash;
 use spline_types::Epoch;
 use std::fmt;
-use std::hash::Hasher;
 
 /// Bytes of a record.
 pub(super) const BYTES: usize = 512;
@@ -125,14 +124,6 @@ impl Record {
             knocks: value("knocks")?.parse().ok()?,
         })
     }
-}
-
-/// FNV-1a, which is the same in every build.
-fn hash(text: &str) -> u64 {
-    // Not `Hash::hash`, which would append a byte to the text.
-    let mut hasher = FnvHasher::default();
-    hasher.write(text.as_bytes());
-    hasher.finish()
 }
 
 #[cfg(test)]

@@ -50,6 +50,18 @@ pub(in crate::engine::file) struct Holding {
 }
 
 impl Holding {
+    fn new(shared_file: SharedFile, epoch: Epoch) -> Self {
+        Self {
+            shared_file,
+            file: Weak::new(),
+            epoch,
+            probe: Mutex::default(),
+            kept_until: Instant::now(),
+            is_damaged: AtomicBool::new(false),
+            ended: CancellationToken::new(),
+        }
+    }
+
     /// For a session. Blocks.
     pub(in crate::engine::file) fn begin(
         shared_file: SharedFile,
@@ -59,16 +71,7 @@ impl Holding {
         // If this fails, the file is opened by its name later.
         let probe = Mutex::new(reopen(&file.disk.buffered, OFlags::RDWR).ok());
         let file = Arc::downgrade(file);
-        let ended = CancellationToken::new();
-        let holding = Arc::new(Self {
-            shared_file,
-            file,
-            epoch,
-            probe,
-            kept_until: Instant::now(),
-            is_damaged: AtomicBool::new(false),
-            ended,
-        });
+        let holding = Arc::new(Self { file, probe, ..Self::new(shared_file, epoch) });
         holding.start();
         holding
     }
@@ -83,17 +86,7 @@ impl Holding {
             record.filter(|record| record.is_used_by(&shared_file.me))
         {
             let kept_until = Instant::now() + grace;
-            let ended = CancellationToken::new();
-            Arc::new(Self {
-                shared_file,
-                file: Weak::new(),
-                epoch,
-                probe: Mutex::default(),
-                kept_until,
-                is_damaged: AtomicBool::new(false),
-                ended,
-            })
-            .start();
+            Arc::new(Self { kept_until, ..Self::new(shared_file, epoch) }).start();
         }
     }
 
