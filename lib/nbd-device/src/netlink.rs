@@ -77,13 +77,7 @@ impl Kernel {
     /// If it is not loaded, or this process may not use it.
     pub fn open() -> Result<Self, DeviceError> {
         let opened = || {
-            let socket = socket_with(
-                AddressFamily::NETLINK,
-                SocketType::RAW,
-                SocketFlags::CLOEXEC,
-                Some(GENERIC),
-            )?;
-            connect(&socket, &SocketAddrNetlink::new(0, 0))?;
+            let socket = generic_socket()?;
             let mut message = Message::new(CONTROL, GET_FAMILY);
             message.attribute(FAMILY_NAME, b"nbd\0");
             let answer = message.exchange(&socket)?;
@@ -171,6 +165,14 @@ impl Kernel {
             error => DeviceError::Failed { what, device, error },
         })
     }
+}
+
+/// A socket of generic netlink that is connected to the kernel.
+fn generic_socket() -> Result<OwnedFd, Errno> {
+    let socket =
+        socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(GENERIC))?;
+    connect(&socket, &SocketAddrNetlink::new(0, 0))?;
+    Ok(socket)
 }
 
 fn with_end(text: &str) -> Vec<u8> {
@@ -293,14 +295,7 @@ mod tests {
 
     #[test]
     fn the_kernel_s_directory_answers() {
-        let socket = socket_with(
-            AddressFamily::NETLINK,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC,
-            Some(GENERIC),
-        );
-        let socket = socket.expect("opens");
-        connect(&socket, &SocketAddrNetlink::new(0, 0)).expect("connects");
+        let socket = generic_socket().expect("connects");
         let ask = |name: &[u8]| {
             let mut message = Message::new(CONTROL, GET_FAMILY);
             message.attribute(FAMILY_NAME, name);

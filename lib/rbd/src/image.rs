@@ -76,7 +76,8 @@ pub struct Image {
     /// Raised when size, name or snapshots may have changed.
     changed: OwnedFd,
     watch: Option<u64>,
-    client: Arc<Client>,
+    /// Keeps the connection open.
+    _client: Arc<Client>,
 }
 
 // SAFETY: librbd accepts calls for one image from any thread, and from several at the same time.
@@ -151,7 +152,8 @@ impl Image {
         let io = std::mem::ManuallyDrop::new(io).1;
 
         // From here on the image is closed if something fails.
-        let mut image = Self { functions, image: handle, io, changed, watch: None, client };
+        let mut image =
+            Self { functions, image: handle, io, changed, watch: None, _client: client };
         if !read_only {
             image.watch()?;
         }
@@ -169,11 +171,6 @@ impl Image {
         checked("rbd_update_watch", watched.into())?;
         self.watch = Some(number);
         Ok(())
-    }
-
-    /// The client that it was opened through.
-    pub fn client(&self) -> &Arc<Client> {
-        &self.client
     }
 
     /// Bytes.
