@@ -1,11 +1,11 @@
 //! Lists, finds and pins backups.
 
 use crate::family_folder::FamilyFolder;
-use crate::format::Manifest;
+use crate::format::{Label, Manifest};
 use crate::object_keys::{Key, Object, ROOT, ensure_name};
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
-use spline_types::{Era, Geometry, SegmentIndex, VolumeId, VolumeKind};
+use spline_types::{Era, Geometry, SegmentIndex, VolumeId};
 use std::collections::BTreeSet;
 
 /// What a backup says about itself.
@@ -15,43 +15,21 @@ pub struct Info {
     pub geometry: Geometry,
     /// The snapshot's era.
     pub era: Era,
-    /// The volume's name at that time.
-    pub volume_name: String,
-    /// The snapshot's name, if it had one.
-    pub snapshot_name: String,
-    /// When the snapshot was cut, seconds since 1970.
-    pub created: u64,
-    /// Whether a schedule made it.
-    pub scheduled: bool,
+    /// What it tells people.
+    pub label: Label,
     /// Bytes in the store of all data that it names.
     pub stored_bytes: u64,
-    /// Those of them that it did not take from its base.
-    pub own_bytes: u64,
     /// The segments that have data, in order.
     pub segments: Vec<SegmentIndex>,
-    /// The key of an encrypted volume.
-    pub wrapped_key: Option<String>,
-    /// The kind of the volume.
-    pub kind: VolumeKind,
-    /// Set if it is a file system with cold data.
-    pub tier: Option<crate::TierLabel>,
 }
 
 impl Info {
     pub(crate) fn of(manifest: &Manifest) -> Self {
-        let label = manifest.label.clone();
         Self {
             geometry: manifest.geometry,
             era: manifest.era,
-            volume_name: label.volume_name,
-            snapshot_name: label.snapshot_name,
-            created: label.created,
-            scheduled: label.scheduled,
+            label: manifest.label.clone(),
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
-            own_bytes: label.own_bytes,
-            wrapped_key: label.wrapped_key,
-            tier: label.tier,
-            kind: if label.file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
             segments: manifest.segments.keys().copied().collect(),
         }
     }
@@ -216,12 +194,10 @@ pub(crate) async fn count_damage(
     for index in indexes {
         let Some(segment) = manifest.segments.get(&index) else { continue };
         count += match folder.list(Object::List(segment.writer, index)).await {
-            Ok(list) => list
-                .iter()
-                .filter(|(eighth, entry)| {
-                    damaged.contains(&Object::Data(entry.writer, index, **eighth))
-                })
-                .count(),
+            Ok(list) => {
+                let data = list.iter().map(|(eighth, it)| Object::Data(it.writer, index, *eighth));
+                data.filter(|object| damaged.contains(object)).count()
+            }
             Err(Error::Damaged(_)) => 1,
             Err(Error::Archived(_)) => 0,
             Err(error) => return Err(error),

@@ -121,20 +121,27 @@ pub(crate) struct Segment {
 }
 
 /// What a manifest tells people. It is JSON, and fields that a build does not know are ignored.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Label {
-    pub(crate) volume_name: String,
-    pub(crate) snapshot_name: String,
-    pub(crate) created: u64,
-    pub(crate) scheduled: bool,
-    pub(crate) own_bytes: u64,
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Label {
+    /// The volume's name at that time.
+    pub volume_name: String,
+    /// The snapshot's name, if it had one.
+    pub snapshot_name: String,
+    /// When the snapshot was cut, seconds since 1970.
+    pub created: u64,
+    /// Whether a schedule made it.
+    pub scheduled: bool,
+    /// Bytes in the store of the data that it did not take from its base.
+    pub own_bytes: u64,
+    /// The key of an encrypted volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) wrapped_key: Option<String>,
+    pub wrapped_key: Option<String>,
     /// An older build restores it as a block volume, which loses nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) file_system: bool,
+    pub file_system: bool,
+    /// Set if it is a file system with cold data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) tier: Option<TierLabel>,
+    pub tier: Option<TierLabel>,
 }
 
 /// Where a file system had the cold data that its backup lacks.
@@ -209,14 +216,8 @@ pub(crate) fn decode_list(key: Object, bytes: &[u8]) -> Result<List, Unreadable>
         let mut list = List::new();
         while !body.is_empty() {
             let eighth = body.try_get_u16_le().ok().filter(|eighth| *eighth < SEGMENT_EIGHTHS)?;
-            list.insert(
-                eighth,
-                Entry {
-                    writer: take_writer(body)?,
-                    length: body.try_get_u32_le().ok()?,
-                    hash: take(body)?,
-                },
-            );
+            let (writer, length) = (take_writer(body)?, body.try_get_u32_le().ok()?);
+            list.insert(eighth, Entry { writer, length, hash: take(body)? });
         }
         Some(list)
     })
@@ -254,10 +255,8 @@ pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unr
             let writer = take_writer(body)?;
             let stored_bytes =
                 body.try_get_u64_le().ok().filter(|bytes| *bytes < 2 * SEGMENT_BYTES)?;
-            segments.insert(
-                SegmentIndex::new(index),
-                Segment { writer, stored_bytes, stored: Eighths(take(body)?) },
-            );
+            let stored = Eighths(take(body)?);
+            segments.insert(SegmentIndex::new(index), Segment { writer, stored_bytes, stored });
         }
         Some(Manifest { geometry, era, label, segments })
     })

@@ -61,12 +61,8 @@ pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>
         let filled = chunk.filled & below(size, chunk);
         let known = base.map_or(0, |base| below(known_bytes(size, base), chunk));
         let base = base.and_then(|base| base.segments.get(&index)).copied();
-        let step = steps.entry(index).or_insert(Step {
-            index,
-            filled: Eighths::NONE,
-            changed: Eighths::NONE,
-            base,
-        });
+        let empty = Step { index, filled: Eighths::NONE, changed: Eighths::NONE, base };
+        let step = steps.entry(index).or_insert(empty);
         step.filled.0[position as usize] |= filled;
         step.changed.0[position as usize] |= filled & (chunk.changed | !known);
     }

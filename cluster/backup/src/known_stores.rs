@@ -156,16 +156,9 @@ mod tests {
             KeyTable { file: Some(file.clone()), ..config::load::<ConfigFile>(Some(&file))?.keys };
         let stores = Stores::new(table, &mut Registry::default());
         let open = |name: &str| {
-            let endpoint = "http://127.0.0.1".into();
-            stores
-                .open(&StoreSpec {
-                    name: name.into(),
-                    url: "s3://b".into(),
-                    endpoint,
-                    region: String::new(),
-                    read_only: false,
-                })
-                .map(drop)
+            let (name, url, endpoint) = (name.into(), "s3://b".into(), "http://127.0.0.1".into());
+            let spec = StoreSpec { name, url, endpoint, region: String::new(), read_only: false };
+            stores.open(&spec).map(drop)
         };
         assert!(matches!(open("new"), Err(Error::Refused(text)) if text.contains("[keys.new]")));
 

@@ -41,7 +41,7 @@ mod verify;
 pub use catalog::{Info, ListedBackup};
 pub use deletion::DeletionReport;
 pub use error::{Error, Result};
-pub use format::TierLabel;
+pub use format::{Label, TierLabel};
 pub use known_stores::{KeyTable, StoreSpec, Stores};
 pub use metrics::Metrics;
 pub use object_keys::{BackupId, BackupRef, Family};

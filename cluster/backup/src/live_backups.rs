@@ -83,11 +83,8 @@ impl FamilyIndex {
 
     /// The manifest to read for each backup that counts.
     pub(crate) fn counted(&self) -> Vec<Object> {
-        self.manifests
-            .keys()
-            .filter(|id| !self.is_dead(**id))
-            .filter_map(|id| self.manifest(*id))
-            .collect()
+        let alive = self.manifests.keys().filter(|id| !self.is_dead(**id));
+        alive.filter_map(|id| self.manifest(*id)).collect()
     }
 
     /// Those of [`Self::counted`] that are not deleted. The others may lack objects without any

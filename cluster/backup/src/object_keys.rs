@@ -44,14 +44,12 @@ impl FromStr for BackupId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        u64::from_str_radix(text, 16).ok().map(Self).filter(|id| id.to_string() == text).ok_or_else(
-            || {
-                Error::Invalid(format!(
-                    "not a backup's id, use the 16 digits that `spline backup ls` shows: \
-                     value={text:?}"
-                ))
-            },
-        )
+        let id = u64::from_str_radix(text, 16).ok().map(Self);
+        id.filter(|id| id.to_string() == text).ok_or_else(|| {
+            Error::Invalid(format!(
+                "not a backup's id, use the 16 digits that `spline backup ls` shows: value={text:?}"
+            ))
+        })
     }
 }
 

@@ -37,19 +37,23 @@ impl Progress {
         self.0.sent.load(Relaxed)
     }
 
-    pub(crate) fn add_done(&self, bytes: u64) {
+    /// Counts bytes that were dealt with.
+    pub fn add_done(&self, bytes: u64) {
         self.0.done.fetch_add(bytes, Relaxed);
     }
 
-    pub(crate) fn add_total(&self, bytes: u64) {
+    /// Counts more bytes to deal with.
+    pub fn add_total(&self, bytes: u64) {
         self.0.total.fetch_add(bytes, Relaxed);
     }
 
-    pub(crate) fn add_read(&self, bytes: u64) {
+    /// Counts bytes that were read.
+    pub fn add_read(&self, bytes: u64) {
         self.0.read.fetch_add(bytes, Relaxed);
     }
 
-    pub(crate) fn add_sent(&self, bytes: u64) {
+    /// Counts bytes that were written.
+    pub fn add_sent(&self, bytes: u64) {
         self.0.sent.fetch_add(bytes, Relaxed);
     }
 }

@@ -27,16 +27,8 @@ impl Cache {
     /// them out.
     pub fn new(bytes: u64) -> Self {
         Self {
-            lists: Arc::new(Recent {
-                limit: bytes / 16,
-                weigh: |list| list.len() * LINE_BYTES,
-                state: Mutex::default(),
-            }),
-            data: Arc::new(Recent {
-                limit: bytes - bytes / 16,
-                weigh: Bytes::len,
-                state: Mutex::default(),
-            }),
+            lists: Recent::new(bytes / 16, |list: &Arc<List>| list.len() * LINE_BYTES),
+            data: Recent::new(bytes - bytes / 16, Bytes::len),
         }
     }
 }
@@ -83,7 +75,11 @@ impl<V> State<V> {
     }
 }
 
-impl<V: Clone> Recent<V> {
+impl<V: Clone + Default> Recent<V> {
+    fn new(limit: u64, weigh: fn(&V) -> usize) -> Arc<Self> {
+        Arc::new(Self { limit, weigh, state: Mutex::default() })
+    }
+
     /// Of those who ask for a key at once, one fetches, and all get its result. If it is dropped,
     /// the next fetches. Errors are not kept.
     pub(crate) async fn get(

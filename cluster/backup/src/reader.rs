@@ -41,13 +41,8 @@ impl Store {
             return Err(self.no_such(backup.id));
         };
         let manifest = confirmed(&folder, backup.id, key, || folder.manifest(key)).await?;
-        Ok(Reader(Arc::new(Open {
-            folder,
-            id: backup.id,
-            info: Info::of(&manifest),
-            manifest,
-            cache: cache.clone(),
-        })))
+        let info = Info::of(&manifest);
+        Ok(Reader(Arc::new(Open { folder, id: backup.id, info, manifest, cache: cache.clone() })))
     }
 }
 
@@ -115,12 +110,8 @@ impl Reader {
     fn stored(&self, offset: u64) -> Option<(SegmentIndex, &Segment, u16)> {
         let index = SegmentIndex::new((offset / SEGMENT_BYTES).try_into().ok()?);
         let eighth = (offset % SEGMENT_BYTES / EIGHTH) as u16;
-        self.0
-            .manifest
-            .segments
-            .get(&index)
-            .filter(|segment| segment.stored.has(eighth))
-            .map(|segment| (index, segment, eighth))
+        let segment = self.0.manifest.segments.get(&index)?;
+        segment.stored.has(eighth).then_some((index, segment, eighth))
     }
 
     /// The bytes of a piece. Zeros at its end may be left out.
@@ -131,12 +122,8 @@ impl Reader {
         };
 
         let key = Object::List(segment.writer, index);
-        let list = cache
-            .lists
-            .get(key, async {
-                confirmed(folder, *id, key, || folder.list(key)).await.map(Arc::new)
-            })
-            .await?;
+        let fetch = async { confirmed(folder, *id, key, || folder.list(key)).await.map(Arc::new) };
+        let list = cache.lists.get(key, fetch).await?;
         let entry = *list.get(&eighth).ok_or_else(|| {
             Error::Damaged(format!(
                 "a list does not fit its manifest, restore another backup: key={} eighth={eighth}",

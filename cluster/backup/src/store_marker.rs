@@ -110,7 +110,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Location, Metrics};
+    use crate::tests::stores::open;
 
     #[test]
     fn a_marker_keeps_its_bytes_and_an_unknown_version_is_refused() {
@@ -128,8 +128,7 @@ mod tests {
     #[tokio::test]
     async fn a_marker_is_written_once_and_is_no_backup() -> Result<()> {
         let dir = tempfile::tempdir().unwrap();
-        let location = Location::parse(dir.path().to_str().unwrap(), None, None)?;
-        let store = Store::open(&location, None, &Metrics::default())?;
+        let store = open(dir.path());
         assert!(store.marker().await.is_err(), "a bare mount point");
         store.probe().await?;
         assert_eq!(store.marker().await?, Marker::Missing);

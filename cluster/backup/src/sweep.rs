@@ -105,14 +105,8 @@ impl Sweep {
 
         let now = now(folder, &family_index, &items, running).await?;
         folder.ensure_same_medium(medium).await?;
-        folder
-            .try_marks(
-                abandoned(&family_index, &items, running, now)
-                    .into_iter()
-                    .map(Key::Deleted)
-                    .collect(),
-            )
-            .await?;
+        let given_up = abandoned(&family_index, &items, running, now);
+        folder.try_marks(given_up.into_iter().map(Key::Deleted).collect()).await?;
         let (archived_objects, mut unwritten) =
             mark_archived(folder, &family_index, &needed, &items).await?;
         let mut damage = find_damage(folder, &needed, &items).await?;
@@ -280,11 +274,8 @@ async fn mark_archived(
 /// Whether one of these backups counts no more.
 async fn has_died(folder: &FamilyFolder, backups: &Inventory) -> Result<bool> {
     let family_index = folder.family_index().await?;
-    Ok(backups
-        .manifests
-        .iter()
-        .map(|key| key.writer().id)
-        .any(|id| family_index.is_dead(id) || family_index.manifest(id).is_none()))
+    let mut ids = backups.manifests.iter().map(|key| key.writer().id);
+    Ok(ids.any(|id| family_index.is_dead(id) || family_index.manifest(id).is_none()))
 }
 
 /// Reads the data that is not listed with its length, and marks what is damaged.
@@ -299,12 +290,8 @@ async fn find_damage(folder: &FamilyFolder, needed: &Inventory, items: &[Item]) 
         Ok(is_damaged(folder.data_in_turn(key, entry).await)?.then_some(key))
     })
     .await?;
-    mark_damage(
-        folder,
-        bad.into_iter().flatten().chain(needed.unreadable.clone()).collect(),
-        FamilyIndex::kept,
-    )
-    .await
+    let suspects = bad.into_iter().flatten().chain(needed.unreadable.clone()).collect();
+    mark_damage(folder, suspects, FamilyIndex::kept).await
 }
 
 fn is_old(item: &Item, now: SystemTime) -> bool {

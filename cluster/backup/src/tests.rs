@@ -7,5 +7,5 @@ mod full;
 mod races;
 mod read_only;
 mod simulated;
-mod stores;
+pub(crate) mod stores;
 mod volume;

@@ -233,13 +233,12 @@ fn cipher_failed() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Location, Metrics};
+    use crate::tests::stores::open;
 
     #[tokio::test]
     async fn only_its_owner_deletes_a_folder_and_no_backup_sees_it() -> Result<()> {
         let dir = tempfile::tempdir().unwrap();
-        let location = Location::parse(dir.path().to_str().unwrap(), None, None)?;
-        let store = Store::open(&location, None, &Metrics::default())?;
+        let store = open(dir.path());
         store.probe().await?;
         for wrong in ["c/7", "../tier-1", "c/tier-1/..", "tier-1"] {
             assert!(TierFolder::new(store.clone(), wrong, None).is_err(), "{wrong}");

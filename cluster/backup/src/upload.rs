@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
 use spline_types::limits::VOLUME_BACKUPS_MAX;
-use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex, VolumeKind};
+use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry, SegmentIndex};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::{Mutex, Semaphore};
 
@@ -44,25 +44,13 @@ pub struct Job {
     pub attempt: u32,
     /// The snapshot's era.
     pub era: Era,
-    /// The volume's name.
-    pub volume_name: String,
-    /// The snapshot's name, if it has one.
-    pub snapshot_name: String,
-    /// When the snapshot was cut, seconds since 1970.
-    pub created: u64,
-    /// Whether a schedule asks for it.
-    pub scheduled: bool,
+    /// What it is to tell people. Its `own_bytes` are counted anew.
+    pub label: Label,
     /// Build on no other backup.
     pub full: bool,
     /// Build on no backup of an older era. After a salvage, copysets may call data unchanged that
     /// such a backup has otherwise.
     pub oldest_base: Era,
-    /// The key of an encrypted volume.
-    pub wrapped_key: Option<String>,
-    /// The kind of the volume.
-    pub kind: VolumeKind,
-    /// Set if it is a file system with cold data.
-    pub tier: Option<crate::TierLabel>,
 }
 
 /// What an attempt did.
@@ -191,7 +179,7 @@ impl<S: Source> Upload<'_, S> {
             return Err(Error::Refused(format!(
                 "the volume has too many backups, delete some with `spline backup rm`: volume={} \
                  limit={VOLUME_BACKUPS_MAX}",
-                job.volume_name
+                job.label.volume_name
             )));
         }
         let (base_id, base) = self.pin_base().await?.unzip();
@@ -213,16 +201,8 @@ impl<S: Source> Upload<'_, S> {
         let earlier = self.earlier_lists().await?;
         let written =
             each(steps, |step| self.segment(step, earlier.get(&step.index).copied())).await?;
-        let label = Label {
-            volume_name: job.volume_name.clone(),
-            snapshot_name: job.snapshot_name.clone(),
-            created: job.created,
-            scheduled: job.scheduled,
-            wrapped_key: job.wrapped_key.clone(),
-            tier: job.tier.clone(),
-            file_system: job.kind == VolumeKind::FileSystem,
-            own_bytes: written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum(),
-        };
+        let own_bytes = written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum();
+        let label = Label { own_bytes, ..job.label.clone() };
         let segments =
             written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
         let manifest = Manifest { geometry, era: job.era, label, segments };
@@ -239,11 +219,8 @@ impl<S: Source> Upload<'_, S> {
     async fn archived(&self, base: Option<BackupId>) -> Result<BTreeSet<Object>> {
         match base {
             Some(base) if self.folder.survey_of(&["a/"]).await?.archived.contains(&base) => {
-                archived_objects::objects(
-                    &self.folder,
-                    &self.folder.store.items(&self.folder.path("")).await?,
-                )
-                .await
+                let items = self.folder.store.items(&self.folder.path("")).await?;
+                archived_objects::objects(&self.folder, &items).await
             }
             _ => Ok(BTreeSet::new()),
         }
@@ -324,7 +301,7 @@ impl<S: Source> Upload<'_, S> {
         .await?;
         let differs = hash != list.get(&eighth).map(|entry| entry.hash);
         if differs {
-            let volume = &self.job.volume_name;
+            let volume = &self.job.label.volume_name;
             let offset = self.range_of(step.index, eighth).offset();
             tracing::error!(
                 volume,
@@ -370,11 +347,8 @@ impl<S: Source> Upload<'_, S> {
         let length = |entry: &Entry| u64::from(entry.length);
         let own_bytes =
             list.values().filter(|entry| entry.writer.id == self.writer.id).map(length).sum();
-        Ok(Some((
-            index,
-            Segment { writer: self.writer, stored_bytes: list.values().map(length).sum(), stored },
-            own_bytes,
-        )))
+        let stored_bytes = list.values().map(length).sum();
+        Ok(Some((index, Segment { writer: self.writer, stored_bytes, stored }, own_bytes)))
     }
 
     /// What the store has of a segment already, and the eighths that are left to read.

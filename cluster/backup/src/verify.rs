@@ -51,12 +51,8 @@ impl Store {
         let family_index = folder.family_index().await?;
         let mut manifests = family_index.counted();
         if let Some(id) = only {
-            manifests = vec![
-                family_index
-                    .manifest(id)
-                    .filter(|_| !family_index.is_dead(id))
-                    .ok_or_else(|| self.no_such(id))?,
-            ];
+            let manifest = family_index.manifest(id).filter(|_| !family_index.is_dead(id));
+            manifests = vec![manifest.ok_or_else(|| self.no_such(id))?];
         }
         let inventory = Inventory::take(folder, manifests).await?;
         let data = inventory.data.iter().map(|(key, entry)| (*key, *entry));

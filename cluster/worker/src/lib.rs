@@ -32,6 +32,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 /// What all parts of a worker use.
 struct Shared {
@@ -75,10 +76,8 @@ impl Worker {
         let socket = socket.with_context(|| format!("can not listen: listen={listen}"))?;
         let address = socket.local_addr()?;
 
-        let client = ClusterClient::new(
-            ClientConfig { mds: config.mds, ..ClientConfig::default() },
-            registry,
-        );
+        let settings = ClientConfig { mds: config.mds, ..ClientConfig::default() };
+        let client = ClusterClient::new(settings, registry);
         let advertised = config.advertise.unwrap_or(address);
         spline_trust::current().register(registry);
         let shared = Arc::new(Shared {
@@ -94,14 +93,8 @@ impl Worker {
 
         let stop = CancellationToken::new();
         let mut serving = JoinSet::new();
-        serving.spawn(
-            service::under_policy(
-                Arc::clone(&shared),
-                advertised,
-                listener::run(Arc::clone(&shared), socket),
-            )
-            .boxed(),
-        );
+        let listening = listener::run(Arc::clone(&shared), socket);
+        serving.spawn(service::under_policy(Arc::clone(&shared), advertised, listening).boxed());
         serving.spawn(backup_layers::forget_ended(Arc::clone(&shared)).boxed());
         let for_sites = config.site_listen.unwrap_or((listen.ip(), mirrors::PORT).into());
         serving.spawn(mirrors::run(Arc::clone(&shared), for_sites, advertised.ip()).boxed());
@@ -121,4 +114,11 @@ impl Worker {
         self.working.join_next().await;
         self.serving.shutdown().await;
     }
+}
+
+/// The task stops when the handle is dropped.
+fn spawn<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> AbortOnDropHandle<T> {
+    AbortOnDropHandle::new(tokio::spawn(task.boxed()))
 }

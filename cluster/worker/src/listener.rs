@@ -4,7 +4,7 @@
 //! Must not know what a request means. Invariants: `bounded` (connections, and requests per
 //! connection), `guest_cannot_crash_us`.
 
-use crate::Shared;
+use crate::{Shared, metrics};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -29,12 +29,8 @@ const GREETING: Duration = Duration::from_secs(5);
 
 /// Serves until it is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let mut acceptor = RoleAcceptor::new(
-        listener,
-        spline_trust::current(),
-        &[Role::Gateway, Role::Worker],
-        CONNECTIONS,
-    );
+    let roles = &[Role::Gateway, Role::Worker];
+    let mut acceptor = RoleAcceptor::new(listener, spline_trust::current(), roles, CONNECTIONS);
     let budgets = Arc::new(TenantBudgets::default());
     let mut connections = JoinSet::new();
     loop {
@@ -46,18 +42,16 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
             Ok(stream) => {
                 let peer = stream.peer().address;
                 let (shared, budgets) = (Arc::clone(&shared), Arc::clone(&budgets));
-                connections.spawn(
-                    async move {
-                        match serve(&shared, &budgets, stream).await {
-                            Ok(()) => {}
-                            Err(WireError::NotForUs { reason }) => {
-                                tracing::warn!(%peer, reason, "connection refused")
-                            }
-                            Err(error) => tracing::info!(%peer, %error, "connection ended"),
+                let connection = async move {
+                    match serve(&shared, &budgets, stream).await {
+                        Ok(()) => {}
+                        Err(WireError::NotForUs { reason }) => {
+                            tracing::warn!(%peer, reason, "connection refused")
                         }
+                        Err(error) => tracing::info!(%peer, %error, "connection ended"),
                     }
-                    .boxed(),
-                );
+                };
+                connections.spawn(connection.boxed());
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection");
@@ -130,10 +124,8 @@ async fn answer(shared: &Shared, frame: &Frame, tenant: Option<TenantId>) -> Res
         }
         _ => shared.layers.answer(shared, command).await,
     };
-    shared
-        .metrics
-        .requests
-        .count(command.op.name(), result.as_ref().map_or_else(|fault| fault.name(), |_| "ok"));
+    let outcome = result.as_ref().map_or_else(|fault| fault.name(), |_| "ok");
+    metrics::count(&shared.metrics.requests, command.op.name(), outcome);
     shared.metrics.request_seconds.observe(begun.elapsed().as_secs_f64());
     result
 }

@@ -1,35 +1,16 @@
 //! The worker's own metrics. The cluster client and the stores have theirs.
 
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::{
-    MetricType, counter::Counter, family::Family, gauge::Gauge, histogram::Histogram,
+    counter::Counter, family::Family, gauge::Gauge, histogram::Histogram,
 };
 use prometheus_client::registry::Registry;
 use spline_process::metrics::{declare_metrics, latency_histogram};
-use std::fmt;
 
 /// Counts by kind and outcome.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Outcomes(Family<[(&'static str, &'static str); 2], Counter>);
+pub(crate) type Outcomes = Family<[(&'static str, &'static str); 2], Counter>;
 
-impl Outcomes {
-    pub(crate) fn count(&self, kind: &'static str, outcome: &'static str) {
-        self.0.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
-    }
-}
-
-impl EncodeMetric for Outcomes {
-    fn encode(&self, encoder: MetricEncoder<'_>) -> fmt::Result {
-        self.0.encode(encoder)
-    }
-
-    fn metric_type(&self) -> MetricType {
-        self.0.metric_type()
-    }
-
-    fn is_empty(&self) -> bool {
-        EncodeMetric::is_empty(&self.0)
-    }
+pub(crate) fn count(outcomes: &Outcomes, kind: &'static str, outcome: &'static str) {
+    outcomes.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
 }
 
 declare_metrics! {

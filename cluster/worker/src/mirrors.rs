@@ -16,8 +16,7 @@ mod sender;
 mod server;
 mod site;
 
-use crate::Shared;
-use futures_util::FutureExt;
+use crate::{Shared, spawn};
 use mds_calls::MirrorMds;
 use site::{Site, Sites};
 use spline_rpc::mds as pb;
@@ -104,10 +103,4 @@ fn follow(services: &Arc<Services>, calls: &mut HashMap<String, Calls>, orders: 
         }
         calls.insert(order.name.clone(), running);
     }
-}
-
-fn spawn<T: Send + 'static>(
-    task: impl Future<Output = T> + Send + 'static,
-) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(tokio::spawn(task.boxed()))
 }

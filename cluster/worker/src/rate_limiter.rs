@@ -17,11 +17,8 @@ pub(crate) struct RateLimiter(Option<Mutex<TokenBucket>>);
 impl RateLimiter {
     /// 0 means no limit.
     pub(crate) fn new(per_second: ByteSize) -> Self {
-        Self(
-            (per_second.0 > 0).then(|| {
-                Mutex::new(TokenBucket::new(per_second.0, BURST, Instant::now().into_std()))
-            }),
-        )
+        let bucket = || TokenBucket::new(per_second.0, BURST, Instant::now().into_std());
+        Self((per_second.0 > 0).then(|| Mutex::new(bucket())))
     }
 
     pub(crate) fn has_limit(&self) -> bool {

@@ -15,9 +15,8 @@ mod store_watch;
 pub(crate) use mds_client::Mds;
 pub(crate) use store_watch::Sightings;
 
-use crate::Shared;
+use crate::{Shared, spawn};
 use attempt::Attempt;
-use futures_util::FutureExt;
 use spline_rpc::mds as pb;
 use spline_rpc::policy_follower;
 use std::collections::HashMap;
@@ -129,18 +128,13 @@ impl Work {
             if !self.runs(order.task, order.attempt) {
                 let task = order.task;
                 let attempt = Arc::new(Attempt::of(&order));
-                let handle =
-                    tokio::spawn(Arc::clone(&attempt).run(Arc::clone(shared), order).boxed());
-                self.attempts.insert(task, (attempt, AbortOnDropHandle::new(handle)));
+                let handle = spawn(Arc::clone(&attempt).run(Arc::clone(shared), order));
+                self.attempts.insert(task, (attempt, handle));
             }
         }
         for asked in reply.questions {
             let entry = self.questions.entry(asked.id);
-            entry.or_insert_with(|| {
-                AbortOnDropHandle::new(tokio::spawn(
-                    store_query::run(Arc::clone(shared), asked).boxed(),
-                ))
-            });
+            entry.or_insert_with(|| spawn(store_query::run(Arc::clone(shared), asked)));
         }
     }
 

@@ -11,31 +11,23 @@ use spline_backup::{Error, Job, Outcome, Progress, Source, Store};
 use spline_client::{Flattener, SnapshotReader};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::{ByteRange, ChunkChanges, Era, Fault, Geometry};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Chunks that one flatten copies up at once: enough to keep the three copysets of a segment busy.
 const CHUNKS_AT_ONCE: usize = 4;
-
-/// How far a flatten is, in bytes.
-#[derive(Default)]
-pub(crate) struct FlattenProgress {
-    pub(crate) done: AtomicU64,
-    pub(crate) total: AtomicU64,
-    pub(crate) sent: AtomicU64,
-}
 
 /// Copies up all chunks. One that an earlier attempt has copied costs one request.
 pub(crate) async fn flatten(
     shared: &Shared,
     clone: &Flattener,
-    progress: &FlattenProgress,
+    progress: &Progress,
 ) -> Result<(), Fault> {
     let chunks = clone.chunks();
-    progress.total.store(chunks.len() as u64 * u64::from(CHUNK_BYTES), Relaxed);
+    progress.add_total(chunks.len() as u64 * u64::from(CHUNK_BYTES));
     let copy_up = |chunk| async move {
         let sent = clone.copy_up(chunk).await?;
-        progress.done.fetch_add(CHUNK_BYTES.into(), Relaxed);
-        progress.sent.fetch_add(sent, Relaxed);
+        progress.add_done(CHUNK_BYTES.into());
+        progress.add_read(sent);
+        progress.add_sent(sent);
         shared.metrics.flattened_bytes.inc_by(sent);
         shared.rate_limiter.take(sent).await;
         Ok(())

@@ -213,11 +213,8 @@ impl Backend for Directory {
     fn medium(&self) -> Answer<'_, Option<u64>> {
         self.run(Access::Read, ROOT, |top, _, _| {
             let top = fs::metadata(top)?;
-            Ok(Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((
-                top.dev(),
-                top.ino(),
-                top.created().ok(),
-            ))))
+            let identity = (top.dev(), top.ino(), top.created().ok());
+            Ok(Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(identity)))
         })
     }
 
@@ -245,11 +242,8 @@ impl Backend for Directory {
             unless(ErrorKind::NotFound, fs::remove_file(path))?;
             // Ends at the first folder that is not empty. A write that loses its folder by this is
             // repeated.
-            let _ = path
-                .ancestors()
-                .skip(1)
-                .take_while(|folder| *folder != top)
-                .try_for_each(fs::remove_dir);
+            let mut folders = path.ancestors().skip(1).take_while(|folder| *folder != top);
+            let _ = folders.try_for_each(fs::remove_dir);
             Ok(())
         })
     }
@@ -261,13 +255,8 @@ impl Backend for Directory {
             while let Some(folder) = folders.pop() {
                 for (name, entry) in entries(&path.join(&folder), activity)? {
                     if !entry.is_dir() {
-                        let name = format!("{folder}{name}");
-                        items.push(Item {
-                            name,
-                            length: entry.len(),
-                            written: entry.modified()?,
-                            class: None,
-                        });
+                        let (name, written) = (format!("{folder}{name}"), entry.modified()?);
+                        items.push(Item { name, length: entry.len(), written, class: None });
                         continue;
                     }
                     // FAT may show short names in capitals. Folders such as `@eaDir` may be closed,
@@ -284,11 +273,8 @@ impl Backend for Directory {
 
     fn folders<'a>(&'a self, folder: &'a str) -> Answer<'a, Vec<String>> {
         self.run(Access::Read, folder, |_, path, activity| {
-            Ok(entries(path, activity)?
-                .into_iter()
-                .filter(|(_, entry)| entry.is_dir())
-                .map(|(name, _)| name)
-                .collect())
+            let entries = entries(path, activity)?.into_iter();
+            Ok(entries.filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect())
         })
     }
 }

@@ -11,13 +11,8 @@ fn archive(world: &World, keys: &[String], class: &'static str) {
 
 /// For each backup: whether it is archived, and its damaged objects.
 async fn notes(store: &Store) -> Vec<(bool, u64)> {
-    store
-        .list_all()
-        .await
-        .unwrap()
-        .iter()
-        .map(|listed| (listed.archived, listed.damaged_objects))
-        .collect()
+    let all = store.list_all().await.unwrap();
+    all.iter().map(|listed| (listed.archived, listed.damaged_objects)).collect()
 }
 
 #[tokio::test]
@@ -42,7 +37,7 @@ async fn the_backup_after_a_sweep_sends_archived_data_again() {
         );
         assert!(matches!(second.restore(&store).await, Err(Error::Archived(_))));
 
-        assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 3 + 4);
+        assert_eq!(volume.cut(&[]).save(&store).await.info.label.own_bytes, 3 + 4);
         assert_eq!(notes(&store).await, [(true, 0), (true, 0), (false, 0)]);
         store.delete(&first.backup()).await.unwrap();
         store.delete(&second.backup()).await.unwrap();
@@ -59,7 +54,7 @@ async fn a_class_that_can_be_read_at_once_is_no_archive() {
     archive(&world, &world.keys(""), "GLACIER_IR");
 
     assert_eq!(sweep(&store).await.unwrap().archived_objects, 0);
-    assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 0);
+    assert_eq!(volume.cut(&[]).save(&store).await.info.label.own_bytes, 0);
 }
 
 #[tokio::test]
@@ -75,7 +70,7 @@ async fn archived_lists_and_manifests_stop_only_removals() {
         let swept = sweep(&store).await.unwrap();
         assert_eq!((swept.is_blocked, swept.removed_objects, swept.damaged_objects), (true, 0, 0));
         assert_eq!(notes(&store).await, [(true, 0)]);
-        assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 2 + 3);
+        assert_eq!(volume.cut(&[]).save(&store).await.info.label.own_bytes, 2 + 3);
         store.delete(&second.backup()).await.unwrap();
         assert_eq!(sweep(&store).await.unwrap().removed_objects, 6);
     }

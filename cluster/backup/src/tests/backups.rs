@@ -18,7 +18,7 @@ async fn a_backup_of_a_terabyte_costs_its_lists_and_what_has_changed() {
     let next = volume.cut(&[(1, 5), (512, 6)]);
     let outcome = next.attempt(&world.store(), 1).await.unwrap();
     assert_eq!(
-        (outcome.base, outcome.read_bytes, outcome.info.own_bytes),
+        (outcome.base, outcome.read_bytes, outcome.info.label.own_bytes),
         (Some(base.id()), (2 + 4) * EIGHTH, 6 + 7)
     );
     // Each list is read.
@@ -32,7 +32,7 @@ async fn what_was_discarded_or_zeroed_is_not_inherited() {
     volume.cut(&[(0, 1), (8, 2), (512, 3), (1024, 4)]).save(&store).await;
     volume.eighths.retain(|eighth, _| ![8, 512].contains(eighth));
     let info = volume.cut(&[(1024, 0)]).save(&store).await.info;
-    assert_eq!((info.segments.len(), info.stored_bytes, info.own_bytes), (1, 2, 0));
+    assert_eq!((info.segments.len(), info.stored_bytes, info.label.own_bytes), (1, 2, 0));
     volume.eighths.clear();
     assert_eq!(volume.cut(&[]).save(&store).await.info.segments, []);
 }
@@ -48,11 +48,9 @@ async fn a_base_is_neither_newer_nor_larger() {
     assert_eq!(second.save(&store).await.base, Some(first.id()));
     volume.size = 3 * EIGHTH;
     assert_eq!(volume.cut(&[]).save(&store).await.base, Some(first.id()));
-    let full = store
-        .back_up(&Job { full: true, ..volume.job(1) }, &volume, &Progress::default())
-        .await
-        .unwrap();
-    assert_eq!((full.base, full.info.own_bytes), (None, full.info.stored_bytes));
+    let job = Job { full: true, ..volume.job(1) };
+    let full = store.back_up(&job, &volume, &Progress::default()).await.unwrap();
+    assert_eq!((full.base, full.info.label.own_bytes), (None, full.info.stored_bytes));
 }
 
 #[tokio::test]
@@ -64,8 +62,8 @@ async fn the_last_eighth_of_a_smaller_base_is_read_again() {
     volume.size = 301 * EIGHTH;
 
     let grown = volume.cut(&[]);
-    assert_eq!(grown.save(&store).await.info.own_bytes, 201);
-    assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, 0);
+    assert_eq!(grown.save(&store).await.info.label.own_bytes, 201);
+    assert_eq!(volume.cut(&[]).save(&store).await.info.label.own_bytes, 0);
 }
 
 #[tokio::test]
@@ -135,13 +133,8 @@ async fn backups_of_all_clusters_are_listed_with_their_pins() {
     store.delete(&own.backup()).await.unwrap();
     assert!(matches!(store.pin(&own.backup(), "vm3").await, Err(Error::NotFound(_))));
     assert!(matches!(store.unpin(&own.backup(), "../b").await, Err(Error::Invalid(_))));
-    let listed: Vec<_> = store
-        .list_all()
-        .await
-        .unwrap()
-        .into_iter()
-        .map(|one| (one.backup, one.deleted, one.pins))
-        .collect();
+    let all = store.list_all().await.unwrap();
+    let listed: Vec<_> = all.into_iter().map(|one| (one.backup, one.deleted, one.pins)).collect();
     assert_eq!(listed, [(own.backup(), true, vec!["vm2".into()]), (foreign.backup, false, vec![])]);
     store.unpin(&own.backup(), "vm2").await.unwrap();
     assert_eq!(sweep(&store).await.unwrap().removed_objects, 3);
@@ -154,14 +147,8 @@ async fn the_backups_of_a_volume_are_limited() {
     for id in 2..2 + VOLUME_BACKUPS_MAX {
         store.put(&format!("{FOLDER}b/{id:016x}-1-{id}"), &"manifest".into()).await.unwrap();
     }
-    assert!(
-        Volume::new(1 << 30)
-            .attempt(&store, 1)
-            .await
-            .unwrap_err()
-            .to_string()
-            .ends_with("limit=500")
-    );
+    let refusal = Volume::new(1 << 30).attempt(&store, 1).await.unwrap_err();
+    assert!(refusal.to_string().ends_with("limit=500"));
 }
 
 #[tokio::test(start_paused = true)]

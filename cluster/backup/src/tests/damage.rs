@@ -58,7 +58,7 @@ async fn a_backup_reads_each_list_that_it_inherits() {
         volume.cut(&[(0, 1), (512, 2), (1024, 3)]).save(&store).await;
         rot(&world, &world.keys("s/")[list]);
 
-        assert_eq!(volume.cut(&[]).save(&store).await.info.own_bytes, list as u64 + 2);
+        assert_eq!(volume.cut(&[]).save(&store).await.info.label.own_bytes, list as u64 + 2);
         let listed = store.list_all().await.unwrap();
         assert_eq!((listed[0].damaged_objects, listed[1].damaged_objects), (1, 0));
     }

@@ -42,11 +42,8 @@ fn version_1_is_golden() {
     let entry = Entry { writer: WRITER, length: 4, hash: sha256(&[b"abc"]) };
     assert_eq!(format::pack(&format::trim("abc\0\0".into())), "\0abc");
     assert_eq!(format::unpack(b"\0abc", &entry).unwrap(), "abc");
-    assert_eq!(
-        format::unpack(&bytes("0128b52ffd2003190000616263"), &Entry { length: 13, ..entry })
-            .unwrap(),
-        "abc"
-    );
+    let packed = bytes("0128b52ffd2003190000616263");
+    assert_eq!(format::unpack(&packed, &Entry { length: 13, ..entry }).unwrap(), "abc");
 
     let list = List::from([(9, entry)]);
     assert_eq!(format::encode_list(LIST, &list), bytes(LIST_1));
@@ -58,14 +55,12 @@ fn version_1_is_golden() {
         geometry: Volume::new(2 << 30).geometry(),
         era: Era::new(7),
         label: Label {
-            wrapped_key: None,
-            file_system: false,
-            tier: None,
             volume_name: "vm1".into(),
             snapshot_name: "a".into(),
             created: 5,
             scheduled: true,
             own_bytes: 4,
+            ..Label::default()
         },
         segments: [(SEGMENT, Segment { writer: WRITER, stored_bytes: 4, stored })].into(),
     };

@@ -13,11 +13,10 @@ use tokio::time::{sleep, timeout};
 
 /// What faults and deletions may cause. Damage is not among it.
 fn excuse<T>(result: Result<T>) -> Option<T> {
-    result
-        .inspect_err(|error| {
-            assert!(matches!(error, Error::Unavailable(_) | Error::NotFound(_)), "{error}")
-        })
-        .ok()
+    if let Err(error) = &result {
+        assert!(matches!(error, Error::Unavailable(_) | Error::NotFound(_)), "{error}");
+    }
+    result.ok()
 }
 
 /// Pins a backup and reads it much later. Returns whether it got the pin.

@@ -97,12 +97,9 @@ impl State {
                 assert!(!is_pinned, "backup_restores: {id} is pinned and gone");
                 continue;
             };
-            let get = |key| {
-                &self
-                    .objects
-                    .get(&format!("{FOLDER}{key}"))
-                    .unwrap_or_else(|| panic!("backup_restores: {id} needs {key}"))
-                    .0
+            let get = |key| match self.objects.get(&format!("{FOLDER}{key}")) {
+                Some((bytes, _)) => bytes,
+                None => panic!("backup_restores: {id} needs {key}"),
             };
             let mut found = Vec::new();
             for (index, segment) in format::decode_manifest(key, get(key)).unwrap().segments {

@@ -9,13 +9,9 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-pub(super) fn open(path: &Path) -> Store {
-    Store::open(
-        &Location::parse(path.to_str().unwrap(), None, None).unwrap(),
-        None,
-        &Metrics::default(),
-    )
-    .unwrap()
+pub(crate) fn open(path: &Path) -> Store {
+    let location = Location::parse(path.to_str().unwrap(), None, None).unwrap();
+    Store::open(&location, None, &Metrics::default()).unwrap()
 }
 
 /// Less than a chunk, which calls all of the chunk filled.
@@ -45,10 +41,8 @@ async fn a_directory_keeps_a_backup_and_gives_its_space_back() {
     let outcome =
         store.back_up(&job, &Image(data.clone().into()), &Progress::default()).await.unwrap();
     assert_eq!((outcome.read_bytes, outcome.sent_bytes >> 20), (5 << 20, 2));
-    let reader = open(dir.path())
-        .reader(&store.find(job.backup.id).await.unwrap(), &Cache::new(0))
-        .await
-        .unwrap();
+    let found = store.find(job.backup.id).await.unwrap();
+    let reader = open(dir.path()).reader(&found, &Cache::new(0)).await.unwrap();
     assert!(reader.read(range(3, (5 << 20) - 3)).await.unwrap() == data[3..]);
 
     let folder = dir.path().join(FOLDER);

@@ -1,6 +1,8 @@
 //! A model of a volume and its snapshots. An eighth's content is named by a stamp.
 
-use crate::{BackupId, BackupRef, Cache, Family, Job, Outcome, Progress, Result, Source, Store};
+use crate::{
+    BackupId, BackupRef, Cache, Family, Job, Label, Outcome, Progress, Result, Source, Store,
+};
 use bytes::Bytes;
 use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{
@@ -51,11 +53,8 @@ impl Volume {
 
     /// The eighths that are not zeros.
     pub(super) fn stamps(&self) -> Vec<(u64, u8)> {
-        self.eighths
-            .iter()
-            .map(|(eighth, (stamp, _))| (*eighth, *stamp))
-            .filter(|(_, stamp)| *stamp != 0)
-            .collect()
+        let all = self.eighths.iter().map(|(eighth, (stamp, _))| (*eighth, *stamp));
+        all.filter(|(_, stamp)| *stamp != 0).collect()
     }
 
     pub(super) fn id(&self) -> BackupId {
@@ -68,20 +67,13 @@ impl Volume {
 
     pub(super) fn job(&self, attempt: u32) -> Job {
         let (backup, era) = (self.backup(), Era::new(self.era));
-        Job {
-            wrapped_key: None,
-            kind: Default::default(),
-            tier: None,
-            backup,
-            attempt,
-            era,
+        let label = Label {
             volume_name: "vm1".into(),
             snapshot_name: "a".into(),
             created: 1_800_000_000,
-            scheduled: false,
-            full: false,
-            oldest_base: Era::FIRST,
-        }
+            ..Label::default()
+        };
+        Job { backup, attempt, era, label, full: false, oldest_base: Era::FIRST }
     }
 
     pub(super) async fn attempt(&self, store: &Store, number: u32) -> Result<Outcome> {

@@ -140,10 +140,8 @@ mod tests {
             (vec![], vec![u64::MAX, 2], vec![], false),
             (vec![0, 2 << 20], vec![], bomb, true),
         ] {
-            assert!(
-                changes(pb::MirrorBlocks { volume: 0, written, discarded, data, compressed })
-                    .is_err()
-            );
+            let blocks = pb::MirrorBlocks { volume: 0, written, discarded, data, compressed };
+            assert!(changes(blocks).is_err());
         }
     }
 }

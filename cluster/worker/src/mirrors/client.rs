@@ -105,13 +105,7 @@ pub(super) async fn keep_exchanging_state(services: Arc<Services>, site: Arc<Sit
         }
 
         let (mirror, problem) = (Some(mirror.clone()), Some(problem));
-        _ = services
-            .mds
-            .ensure(
-                pb::mirror_work::Meet,
-                pb::MeetRequest { mirror, problem, ..Default::default() },
-            )
-            .await;
+        _ = services.mds.meet(pb::MeetRequest { mirror, problem, ..Default::default() }).await;
         sleep(PAUSE).await;
     }
 }
@@ -127,14 +121,12 @@ async fn exchange_state(
     let mut news = about.clone();
 
     loop {
-        let own = services.mds.ensure(pb::mirror_work::Meet, news).await?.own.unwrap_or_default();
+        let own = services.mds.meet(news).await?.own.unwrap_or_default();
         let Kind::Side(peer) = connection.ask(Kind::Side(own)).await? else {
             return Err(out_of_turn());
         };
-        let reply = services
-            .mds
-            .ensure(pb::mirror_work::Meet, pb::MeetRequest { peer: Some(peer), ..about.clone() })
-            .await?;
+        let reply =
+            services.mds.meet(pb::MeetRequest { peer: Some(peer), ..about.clone() }).await?;
 
         // A problem stays until what has failed has succeeded.
         let is_solved = match reply.step.clone() {
@@ -152,10 +144,10 @@ async fn exchange_state(
                 let sender = Sender::new(services, site, mirror, &mut connection, reply);
                 sender.send_round(round).await.map(|()| true)?
             }
-            Some(Step::Verify(_)) => Sender::new(services, site, mirror, &mut connection, reply)
-                .verify()
-                .await
-                .map(|()| true)?,
+            Some(Step::Verify(_)) => {
+                let sender = Sender::new(services, site, mirror, &mut connection, reply);
+                sender.verify().await.map(|()| true)?
+            }
         };
         let (problem, unsent_bytes) = (is_solved.then(String::new), is_solved.then_some(0));
         news = pb::MeetRequest { problem, unsent_bytes, ..about.clone() };

@@ -3,8 +3,9 @@
 //! No message has a time limit, because a line may be slow. Instead each end sends something every
 //! few seconds, and gives up when no byte arrives.
 
+use super::Services;
 use super::site::Site;
-use super::{Services, spawn};
+use crate::spawn;
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use prost::Message;
 use spline_rpc::mds as pb;

@@ -3,6 +3,7 @@
 use crate::Shared;
 use anyhow::anyhow;
 use spline_rpc::Method;
+use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,11 @@ pub(super) struct MirrorMds {
 impl MirrorMds {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { leader: shared.client.metadata_leader().for_large_messages(CALL_LIMIT), shared }
+    }
+
+    /// Tells the news of a mirror, and hears what is due.
+    pub(super) async fn meet(&self, news: pb::MeetRequest) -> anyhow::Result<pb::MeetReply> {
+        self.ensure(pb::mirror_work::Meet, news).await
     }
 
     /// Makes a call that may be sent again.

@@ -80,13 +80,11 @@ impl<'a> Receiver<'a> {
             let room =
                 Arc::clone(&self.room).acquire_many_owned(bytes.max(CHANGE_BYTES_MIN) as u32);
             let (room, writer) = (room.await?, Arc::clone(&writer));
-            self.changes.spawn(
-                async move {
-                    let _room = room;
-                    apply(&writer, change).await
-                }
-                .boxed(),
-            );
+            let work = async move {
+                let _room = room;
+                apply(&writer, change).await
+            };
+            self.changes.spawn(work.boxed());
 
             while let Some(ended) = self.changes.try_join_next() {
                 ended?.map_err(explain)?;
@@ -113,11 +111,8 @@ impl<'a> Receiver<'a> {
 
     async fn advance(&self, position: Option<pb::MirrorPosition>) -> Result<()> {
         let (mirror, attempt) = (Some(self.mirror.clone()), self.attempt);
-        self.services
-            .mds
-            .change(pb::mirror_work::Advance, pb::AdvanceRequest { mirror, attempt, position })
-            .await
-            .map(drop)
+        let request = pb::AdvanceRequest { mirror, attempt, position };
+        self.services.mds.change(pb::mirror_work::Advance, request).await.map(drop)
     }
 
     async fn writer_of(&mut self, index: u32) -> Result<Arc<VolumeWriter>> {

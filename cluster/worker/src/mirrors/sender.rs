@@ -4,7 +4,8 @@
 use super::connection::{Connection, out_of_turn};
 use super::plan::{self, Batch, Treatment};
 use super::site::Site;
-use super::{BEAT, Services, blocks, spawn};
+use super::{BEAT, Services, blocks};
+use crate::{metrics, spawn};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -131,14 +132,8 @@ impl<'a> Sender<'a> {
 
         let (Purpose::Verification(point) | Purpose::Round(point)) = self.purpose;
         let (mirror, differing_bytes) = (Some(self.mirror.clone()), self.differing_bytes);
-        self.services
-            .mds
-            .ensure(
-                pb::mirror_work::Verified,
-                pb::VerifiedRequest { mirror, point, differing_bytes },
-            )
-            .await?;
-        Ok(())
+        let verified = pb::VerifiedRequest { mirror, point, differing_bytes };
+        self.services.mds.ensure(pb::mirror_work::Verified, verified).await.map(drop)
     }
 
     /// Waits for its turn, for as long as the work is wanted.
@@ -155,7 +150,7 @@ impl<'a> Sender<'a> {
 
     fn count(&self, kind: &'static str, outcome: Result<()>) -> Result<()> {
         let word = if outcome.is_ok() { "done" } else { "failed" };
-        self.services.shared.metrics.mirror_rounds.count(kind, word);
+        metrics::count(&self.services.shared.metrics.mirror_rounds, kind, word);
         outcome
     }
 
@@ -338,15 +333,12 @@ impl<'a> Sender<'a> {
 
     /// Reports to this cluster's metadata server, and returns this side.
     async fn ensure_wanted(&self, problem: Option<String>) -> Result<Option<pb::MirrorSide>> {
-        let reply = self.services.mds.ensure(
-            pb::mirror_work::Meet,
-            pb::MeetRequest {
-                mirror: Some(self.mirror.clone()),
-                unsent_bytes: Some(self.unsent_bytes),
-                problem,
-                peer: None,
-            },
-        );
+        let reply = self.services.mds.meet(pb::MeetRequest {
+            mirror: Some(self.mirror.clone()),
+            unsent_bytes: Some(self.unsent_bytes),
+            problem,
+            peer: None,
+        });
         let pb::MeetReply { own, pending, verifying, .. } = reply.await?;
 
         let is_wanted = match self.purpose {

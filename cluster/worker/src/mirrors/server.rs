@@ -5,6 +5,7 @@ use super::Services;
 use super::connection::{Connection, out_of_turn};
 use super::receiver::{PointReader, Receiver};
 use super::site::Site;
+use crate::metrics;
 use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use spline_rpc::mds as pb;
@@ -85,7 +86,7 @@ async fn serve(services: Arc<Services>, tcp: TcpStream, handshake: OwnedSemaphor
 
     tracing::debug!(site = site.name, "a connection ends: {error:#}");
     if let Some(receiver) = server.receiver {
-        services.shared.metrics.mirror_rounds.count("receive", "failed");
+        metrics::count(&services.shared.metrics.mirror_rounds, "receive", "failed");
         drop(receiver);
     }
     tokio::join!(connection.refuse(&error), server.point.close());
@@ -137,11 +138,9 @@ impl Server<'_> {
                 connection.send(Kind::Side(own)).await?;
             }
             Kind::Offer(offer) => {
-                let (mirror, offer) = (Some(self.mirror.clone()), Some(offer));
-                self.services
-                    .mds
-                    .ensure(pb::mirror_work::Accept, pb::AcceptRequest { mirror, offer })
-                    .await?;
+                let offered =
+                    pb::AcceptRequest { mirror: Some(self.mirror.clone()), offer: Some(offer) };
+                self.services.mds.ensure(pb::mirror_work::Accept, offered).await?;
             }
             Kind::Begin(round) if self.receiver.is_none() => {
                 let begun = Receiver::begin(self.services, self.site, &self.mirror, round);
@@ -157,9 +156,8 @@ impl Server<'_> {
                 connection.send(Kind::Filled(Vec::new())).await?;
             }
             Kind::Hash(asked) => {
-                connection
-                    .send(Kind::Hashes(self.point.hashes(self.services, asked).await?))
-                    .await?;
+                let hashes = self.point.hashes(self.services, asked).await?;
+                connection.send(Kind::Hashes(hashes)).await?;
             }
             Kind::Blocks(blocks) => {
                 self.receiver.as_mut().ok_or_else(out_of_turn)?.write(blocks).await?;
@@ -173,7 +171,7 @@ impl Server<'_> {
             Kind::Commit(done) => {
                 self.receiver.as_mut().ok_or_else(out_of_turn)?.commit().await?;
                 self.receiver = None;
-                self.services.shared.metrics.mirror_rounds.count("receive", "done");
+                metrics::count(&self.services.shared.metrics.mirror_rounds, "receive", "done");
                 connection.send(Kind::Commit(done)).await?;
             }
             _ => return Err(out_of_turn()),
@@ -183,9 +181,6 @@ impl Server<'_> {
 
     async fn exchange_state(&self, peer: Option<pb::MirrorSide>) -> Result<pb::MeetReply> {
         let mirror = Some(self.mirror.clone());
-        self.services
-            .mds
-            .ensure(pb::mirror_work::Meet, pb::MeetRequest { mirror, peer, ..Default::default() })
-            .await
+        self.services.mds.meet(pb::MeetRequest { mirror, peer, ..Default::default() }).await
     }
 }

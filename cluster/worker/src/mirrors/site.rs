@@ -44,7 +44,6 @@ struct Known {
 #[derive(Default)]
 pub(super) struct Sites(Mutex<Vec<Arc<Site>>>);
 
-// No holder leaves its content half changed.
 impl Sites {
     pub(super) fn all(&self) -> Vec<Arc<Site>> {
         self.0.lock().clone()

@@ -2,13 +2,12 @@
 
 use super::conversions::{self, Failure};
 use super::stall_detector::{Stall, WaitReason};
-use crate::Shared;
-use crate::tasks::{self, FlattenProgress};
-use spline_backup::{Error, Job, Progress, Store, StoreSpec, TierFolder, TierOwner};
+use crate::{Shared, metrics, tasks};
+use spline_backup::{Error, Job, Label, Progress, Store, StoreSpec, TierFolder, TierOwner};
 use spline_client::Waits;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::task_order::Work;
-use spline_types::{Era, VolumeId};
+use spline_types::{Era, VolumeId, VolumeKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -19,8 +18,6 @@ pub(super) struct Attempt {
     task: u64,
     pub(super) number: u32,
     kind: &'static str,
-    /// A flatten counts in this, all others in `progress`.
-    flatten_progress: FlattenProgress,
     progress: Progress,
     pub(super) stall: Stall,
     has_ended: AtomicBool,
@@ -36,25 +33,16 @@ impl Attempt {
             Some(Work::DeleteTier(_)) => "delete_tier",
             None => "unknown",
         };
-        let (flatten_progress, progress, stall, has_ended) = Default::default();
-        Self {
-            task: order.task,
-            number: order.attempt,
-            kind,
-            flatten_progress,
-            progress,
-            stall,
-            has_ended,
-        }
+        let (progress, stall, has_ended) = Default::default();
+        Self { task: order.task, number: order.attempt, kind, progress, stall, has_ended }
     }
 
     pub(super) fn report(&self) -> pb::TaskAttempt {
-        let Self { flatten_progress, progress, .. } = self;
         let progress = pb::TaskProgress {
-            done_bytes: progress.done() + flatten_progress.done.load(Relaxed),
-            total_bytes: progress.total() + flatten_progress.total.load(Relaxed),
-            read_bytes: progress.read_bytes() + flatten_progress.sent.load(Relaxed),
-            sent_bytes: progress.sent_bytes() + flatten_progress.sent.load(Relaxed),
+            done_bytes: self.progress.done(),
+            total_bytes: self.progress.total(),
+            read_bytes: self.progress.read_bytes(),
+            sent_bytes: self.progress.sent_bytes(),
         };
         pb::TaskAttempt { task: self.task, attempt: self.number, progress: Some(progress) }
     }
@@ -63,7 +51,7 @@ impl Attempt {
     /// to stop.
     pub(super) fn ended(&self, shared: &Shared, outcome: &'static str) {
         if !self.has_ended.swap(true, Relaxed) {
-            shared.metrics.attempts.count(self.kind, outcome);
+            metrics::count(&shared.metrics.attempts, self.kind, outcome);
             tracing::info!(
                 task = self.task,
                 attempt = self.number,
@@ -130,12 +118,9 @@ impl Attempt {
         let store = store.map_err(failed);
         match work {
             Work::Flatten(work) => {
-                let clone = shared.client.flattener(
-                    VolumeId::new(work.volume_id),
-                    work.segments,
-                    work.layers,
-                )?;
-                tasks::flatten(shared, &clone, &self.flatten_progress).await?;
+                let volume = VolumeId::new(work.volume_id);
+                let clone = shared.client.flattener(volume, work.segments, work.layers)?;
+                tasks::flatten(shared, &clone, &self.progress).await?;
                 Ok(pb::TaskOutcome::default())
             }
             Work::Backup(work) => self.back_up(shared, &spec.name, &store?, work).await,
@@ -155,20 +140,18 @@ impl Attempt {
         let failed = |error| Failure::at(name, error);
         let (backup, era) = (conversions::backup(work.backup).map_err(failed)?, Era::new(work.era));
         let (snapshot, key) = shared.client.open_stored_snapshot(backup.family.volume, era).await?;
-        let job = Job {
-            backup,
-            attempt: self.number,
-            era,
-            kind: snapshot.kind(),
+        let label = Label {
+            file_system: snapshot.kind() == VolumeKind::FileSystem,
             tier: work.tier.map(conversions::tier_label),
             wrapped_key: key.map(|key| key.to_string()),
             volume_name: work.volume,
             snapshot_name: work.name,
             created: work.created_unix_ms / 1000,
             scheduled: work.scheduled,
-            full: work.full,
-            oldest_base: Era::new(work.oldest_base),
+            own_bytes: 0,
         };
+        let oldest_base = Era::new(work.oldest_base);
+        let job = Job { backup, attempt: self.number, era, label, full: work.full, oldest_base };
         let made =
             tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();

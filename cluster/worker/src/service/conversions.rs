@@ -1,10 +1,11 @@
 //! Translates between the messages of the metadata server and the words of the backup library.
 
 use spline_backup::{
-    BackupId, BackupRef, Error, Family, ListedBackup, Store, StoreSpec, TierLabel,
+    BackupId, BackupRef, Error, Family, Info, ListedBackup, Store, StoreSpec, TierLabel,
 };
 use spline_client::MetaError;
 use spline_rpc::mds as pb;
+use spline_types::VolumeKind::{Block, FileSystem};
 use spline_types::{Fault, VolumeId};
 
 pub(super) fn store_spec(store: Option<pb::BackupStore>) -> StoreSpec {
@@ -52,19 +53,19 @@ pub(super) async fn matches(
 pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
     let described = match listed.info {
         None => pb::VolumeBackup { unreadable: true, ..Default::default() },
-        Some(info) => pb::VolumeBackup {
-            volume: info.volume_name,
-            name: info.snapshot_name,
-            era: info.era.get(),
-            size_bytes: info.geometry.size,
-            block_size: info.geometry.block_size.bytes(),
-            created_unix_ms: info.created.saturating_mul(1000),
-            scheduled: info.scheduled,
-            stored_bytes: info.stored_bytes,
-            own_bytes: info.own_bytes,
-            kind: info.kind.to_string(),
-            tier: info.tier.map(tier_settings),
-            wrapped_key: info.wrapped_key.unwrap_or_default(),
+        Some(Info { geometry, era, label, stored_bytes, .. }) => pb::VolumeBackup {
+            volume: label.volume_name,
+            name: label.snapshot_name,
+            era: era.get(),
+            size_bytes: geometry.size,
+            block_size: geometry.block_size.bytes(),
+            created_unix_ms: label.created.saturating_mul(1000),
+            scheduled: label.scheduled,
+            stored_bytes,
+            own_bytes: label.own_bytes,
+            kind: if label.file_system { FileSystem } else { Block }.to_string(),
+            tier: label.tier.map(tier_settings),
+            wrapped_key: label.wrapped_key.unwrap_or_default(),
             ..Default::default()
         },
     };
@@ -106,13 +107,8 @@ impl Failure {
 
     /// Another worker may have a newer build.
     pub(super) fn unknown() -> Self {
-        Self::new(
-            format!(
-                "the worker does not know this kind of work, upgrade it: version={}",
-                spline_process::VERSION
-            ),
-            true,
-        )
+        let why = "the worker does not know this kind of work, upgrade it";
+        Self::new(format!("{why}: version={}", spline_process::VERSION), true)
     }
 }
 

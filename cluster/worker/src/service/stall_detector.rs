@@ -35,12 +35,8 @@ impl WaitReason<'_> {
     /// The wait that is closest to its limit, in words, and whether it has reached that.
     fn worst(&self, age: Duration) -> Option<(String, bool)> {
         let is_layer = |copyset: &CopysetId| *copyset == CopysetId::WORKERS;
-        let for_layer = self
-            .copysets
-            .iter()
-            .filter(|(copyset, _)| is_layer(copyset))
-            .map(|(_, time)| *time)
-            .max();
+        let layers = self.copysets.iter().filter(|(copyset, _)| is_layer(copyset));
+        let for_layer = layers.map(|(_, time)| *time).max();
         let silence =
             self.silence.min(if self.is_indirect { for_layer.unwrap_or_default() } else { age });
         let copysets = (self.copysets.iter()).map(|(copyset, time)| {
@@ -118,11 +114,8 @@ mod tests {
                 is_indirect,
             }));
             assert!(tokio::time::timeout(TOLD_AFTER + LOOK_EVERY, &mut watch).await.is_err());
-            assert_eq!(
-                stall.reason().map(|reason| reason.contains(words)),
-                limit.map(|_| true),
-                "{words}"
-            );
+            let has_words = stall.reason().map(|reason| reason.contains(words));
+            assert_eq!(has_words, limit.map(|_| true), "{words}");
 
             let ended = tokio::time::timeout(2 * LAYER_LIMIT, watch).await.ok();
             assert_eq!(

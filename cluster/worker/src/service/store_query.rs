@@ -1,7 +1,7 @@
 //! Answers one question of the metadata server about a store. Each may be asked twice.
 
 use super::conversions::{self, Failure};
-use crate::Shared;
+use crate::{Shared, metrics};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_backup::{Error, ListedBackup, ProbeReport, Store, StoreSpec};
@@ -35,17 +35,14 @@ pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
     };
     let result = match asked.question {
         Some(question) => {
-            let found = tokio::time::timeout(
-                LIMIT,
-                find(&shared, &spec, question, asked.others, &mut answer),
-            )
-            .await;
+            let found = find(&shared, &spec, question, asked.others, &mut answer);
+            let found = tokio::time::timeout(LIMIT, found).await;
             found.unwrap_or_else(late).map_err(|error| Failure::at(&spec.name, error))
         }
         None => Err(Failure::unknown()),
     };
 
-    shared.metrics.questions.count(kind, if result.is_ok() { "ok" } else { "failed" });
+    metrics::count(&shared.metrics.questions, kind, if result.is_ok() { "ok" } else { "failed" });
     if let Err(Failure(failure)) = result {
         tracing::warn!(kind, error = failure.message, "a question about a store has failed");
         answer.failure = Some(failure);

@@ -2,8 +2,7 @@
 //! holds up neither the poll nor other stores.
 
 use super::conversions;
-use crate::Shared;
-use futures_util::FutureExt;
+use crate::{Shared, spawn};
 use futures_util::future::join_all;
 use spline_backup::{Error, Marker, StoreSpec};
 use spline_rpc::mds as pb;
@@ -95,8 +94,7 @@ impl Watchers {
             }
             let (first_read, receiver) = oneshot::channel();
             sightings.insert(name.clone(), pending(watched.clone()));
-            let handle = tokio::spawn(watch(Arc::clone(shared), watched, first_read).boxed());
-            self.0.insert(name, AbortOnDropHandle::new(handle));
+            self.0.insert(name, spawn(watch(Arc::clone(shared), watched, first_read)));
             first_reads.push(receiver);
         }
         first_reads

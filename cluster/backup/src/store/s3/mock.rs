@@ -63,11 +63,11 @@ impl Mock {
     }
 
     pub(super) fn store(&self) -> S3 {
-        self.store_with(keys()).unwrap()
+        self.store_with(keys())
     }
 
-    pub(super) fn store_with(&self, keys: Keys) -> Result<S3> {
-        open("s3://bucket/p", &self.endpoint, move || Ok(keys.clone()))
+    pub(super) fn store_with(&self, keys: Keys) -> S3 {
+        open("s3://bucket/p", &self.endpoint, move || Ok(keys.clone())).unwrap()
     }
 }
 
@@ -113,14 +113,8 @@ pub(super) fn reply(status: u16, headers: &str, body: &str) -> String {
 }
 
 pub(super) fn error(status: u16, code: &str, message: &str) -> String {
-    reply(
-        status,
-        "",
-        &format!(
-            "<?xml version=\"1.0\"?>\n\
-             <Error><Code>{code}</Code><Message>{message}</Message></Error>"
-        ),
-    )
+    let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+    reply(status, "", &format!("<?xml version=\"1.0\"?>\n{body}"))
 }
 
 pub(super) fn listing(content: &str) -> String {

@@ -56,11 +56,8 @@ async fn no_page_of_a_proxy_counts_as_an_answer() {
         for (call, error) in errors(&mock.store()).await.into_iter().enumerate() {
             // HEAD does not show that body. It only follows a PUT or a DELETE, which do.
             let is_hidden = call == 3 && page.contains("DOCTYPE");
-            assert_eq!(
-                matches!(error, Some(Error::Unavailable(_))),
-                !is_hidden,
-                "{call} {error:?} {page}"
-            );
+            let is_unavailable = matches!(error, Some(Error::Unavailable(_)));
+            assert_eq!(is_unavailable, !is_hidden, "{call} {error:?} {page}");
         }
     }
 }

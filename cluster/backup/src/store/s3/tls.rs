@@ -65,14 +65,9 @@ impl ServerCertVerifier for Pinning {
 
         // The dates are the first thing that webpki checks.
         let parsed = ParsedCertificate::try_from(certificate)?;
+        let nobody = RootCertStore::empty();
         if let Err(error @ InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })) =
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &RootCertStore::empty(),
-                &[],
-                now,
-                &[],
-            )
+            verify_server_cert_signed_by_trust_anchor(&parsed, &nobody, &[], now, &[])
         {
             return Err(error);
         }

@@ -121,12 +121,8 @@ async fn an_error_names_the_proxy_but_not_its_password() {
             proxy: Some(format!("http://u:hush@{}", proxy.address)),
             ..trusting(self_signed(&[], 2100).0.pem())
         };
-        let text = open("s3://b", endpoint, move || Ok(keys.clone()))
-            .unwrap()
-            .get("k")
-            .await
-            .unwrap_err()
-            .to_string();
+        let store = open("s3://b", endpoint, move || Ok(keys.clone())).unwrap();
+        let text = store.get("k").await.unwrap_err().to_string();
         assert!(text.contains(&format!("proxy=http://{}", proxy.address)), "{text}");
         assert!(text.contains("password") && !text.contains("hush"), "{text}");
     }
@@ -151,11 +147,8 @@ fn the_proxy_of_the_environment_is_not_for_this_host() {
 #[tokio::test]
 async fn a_new_session_token_is_taken_up_and_a_broken_file_is_not() {
     let mock = Mock::start(|head| {
-        if head.contains("x-amz-security-token: new") {
-            found(head)
-        } else {
-            error(400, "ExpiredToken", "")
-        }
+        let is_renewed = head.contains("x-amz-security-token: new");
+        if is_renewed { found(head) } else { error(400, "ExpiredToken", "") }
     })
     .await;
     let with_token = |token: &str| Ok(Keys { session_token: Some(token.into()), ..keys() });
@@ -211,15 +204,8 @@ async fn serve(certificate: &rcgen::Certificate, key: &KeyPair) -> Mock {
 
 /// The error of a read, or nothing.
 async fn complaint(server: &Mock, trusted: &rcgen::Certificate) -> String {
-    let keys = trusting(trusted.pem());
-    server
-        .store_with(keys)
-        .unwrap()
-        .get("k")
-        .await
-        .err()
-        .map(|error| error.to_string())
-        .unwrap_or_default()
+    let read = server.store_with(trusting(trusted.pem())).get("k").await;
+    read.err().map(|error| error.to_string()).unwrap_or_default()
 }
 
 #[tokio::test]
@@ -237,16 +223,10 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_file() {
 
     let ((certificate, key, _), (other, other_key, _)) =
         (self_signed(&[], 2100), self_signed(&[], 2100));
-    assert!(
-        complaint(&serve(&certificate, &key).await, &other)
-            .await
-            .contains("self-signed, set ca_file")
-    );
-    assert!(
-        complaint(&serve(&certificate, &other_key).await, &certificate)
-            .await
-            .contains("BadSignature")
-    );
+    let text = complaint(&serve(&certificate, &key).await, &other).await;
+    assert!(text.contains("self-signed, set ca_file"));
+    let text = complaint(&serve(&certificate, &other_key).await, &certificate).await;
+    assert!(text.contains("BadSignature"));
 }
 
 #[tokio::test]
