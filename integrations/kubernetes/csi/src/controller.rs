@@ -12,12 +12,13 @@ use crate::busy::Busy;
 use crate::identity::capabilities;
 use crate::metrics::Metrics;
 use crate::names::Prefix;
+use crate::status::Answer;
 use snapshots::Snapshots;
 use spline_admin::MdsClient;
-use spline_rpc::csi::{self as pb, Empty};
+use spline_rpc::csi::{self as pb, Empty, group_controller as groups};
 use spline_rpc::router::Router;
 use spline_rpc::server::Service;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 use volumes::Volumes;
 
 const CREATE_DELETE_VOLUME: i32 = 1;
@@ -29,8 +30,6 @@ const CLONE_VOLUME: i32 = 7;
 const EXPAND_VOLUME: i32 = 9;
 const SINGLE_NODE_MULTI_WRITER: i32 = 13;
 const GROUP_SNAPSHOTS: i32 = 1;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// Both services.
 #[derive(Clone, Debug)]
@@ -60,19 +59,10 @@ impl Controller {
             .route(pb::controller::CreateSnapshot, Self::create_snapshot)
             .route(pb::controller::DeleteSnapshot, Self::delete_snapshot)
             .route(pb::controller::ListSnapshots, Self::list_snapshots)
-            .route(
-                pb::group_controller::GroupControllerGetCapabilities,
-                Self::group_controller_get_capabilities,
-            )
-            .route(
-                pb::group_controller::CreateVolumeGroupSnapshot,
-                Self::create_volume_group_snapshot,
-            )
-            .route(
-                pb::group_controller::DeleteVolumeGroupSnapshot,
-                Self::delete_volume_group_snapshot,
-            )
-            .route(pb::group_controller::GetVolumeGroupSnapshot, Self::get_volume_group_snapshot)
+            .route(groups::GroupControllerGetCapabilities, Self::group_controller_get_capabilities)
+            .route(groups::CreateVolumeGroupSnapshot, Self::create_volume_group_snapshot)
+            .route(groups::DeleteVolumeGroupSnapshot, Self::delete_volume_group_snapshot)
+            .route(groups::GetVolumeGroupSnapshot, Self::get_volume_group_snapshot)
             .merge(crate::identity::Identity::router())
             .into_service()
     }
@@ -147,10 +137,7 @@ impl Controller {
     async fn list_snapshots(&self, request: Request<pb::ListRequest>) -> Answer<pb::SnapshotList> {
         self.metrics.call("ListSnapshots", self.snapshots.list(request.get_ref())).await
     }
-}
 
-#[allow(clippy::unused_async, reason = "a router takes async handlers")]
-impl Controller {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<Empty>,

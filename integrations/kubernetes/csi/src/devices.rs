@@ -10,7 +10,7 @@ pub(crate) use records::Records;
 
 use crate::busy::Busy;
 use crate::metrics::Metrics;
-use crate::status::{internal, of_cluster};
+use crate::status::{Answer, internal, of_cluster};
 use crate::{names, program};
 use futures_util::StreamExt;
 use serde::Deserialize;
@@ -189,7 +189,7 @@ impl Devices {
         operation: &'static str,
         volume: &str,
         work: impl FnOnce(Self, VolumeName) -> F,
-    ) -> Result<Response<DeviceState>, Status>
+    ) -> Answer<DeviceState>
     where
         F: Future<Output = Result<DeviceState, Status>> + Send + 'static,
     {
@@ -201,27 +201,19 @@ impl Devices {
         });
         task.await.map_err(internal)?
     }
-}
 
-impl Devices {
-    async fn map(&self, request: Request<DeviceRequest>) -> Result<Response<DeviceState>, Status> {
+    async fn map(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         let DeviceRequest { volume, migrate } = request.into_inner();
         self.change("Map", &volume, |it, name| async move { it.map_volume(&name, migrate).await })
             .await
     }
 
-    async fn unmap(
-        &self,
-        request: Request<DeviceRequest>,
-    ) -> Result<Response<DeviceState>, Status> {
+    async fn unmap(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         let volume = request.into_inner().volume;
         self.change("Unmap", &volume, |it, name| async move { it.unmap_volume(&name).await }).await
     }
 
-    async fn inspect(
-        &self,
-        request: Request<DeviceRequest>,
-    ) -> Result<Response<DeviceState>, Status> {
+    async fn inspect(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         let volume = name(&request.get_ref().volume)?;
         if connected(&volume).is_none() {
             return Ok(Response::new(DeviceState::default()));
@@ -235,10 +227,7 @@ impl Devices {
         Ok(Response::new(state(&volume, health)))
     }
 
-    async fn replicas(
-        &self,
-        request: Request<DeviceRequest>,
-    ) -> Result<Response<ReplicaHealth>, Status> {
+    async fn replicas(&self, request: Request<DeviceRequest>) -> Answer<ReplicaHealth> {
         let volume = self.mds.get(&name(&request.get_ref().volume)?).await.map_err(of_cluster)?;
         Ok(Response::new(ReplicaHealth { health: volume.health.to_string(), loss: volume.loss }))
     }

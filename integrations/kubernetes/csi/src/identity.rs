@@ -1,8 +1,9 @@
 //! CSI's Identity service.
 
+use crate::status::Answer;
 use spline_rpc::csi::{self as pb, Empty};
 use spline_rpc::router::Router;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 const CONTROLLER_SERVICE: i32 = 1;
 const GROUP_CONTROLLER_SERVICE: i32 = 3;
@@ -21,29 +22,25 @@ impl Identity {
             .route(pb::identity::Probe, Self::probe)
     }
 
-    async fn get_plugin_info(&self, _: Request<Empty>) -> Result<Response<pb::PluginInfo>, Status> {
+    async fn get_plugin_info(&self, _: Request<Empty>) -> Answer<pb::PluginInfo> {
         let (name, vendor_version) = (crate::DRIVER.into(), spline_process::VERSION.into());
         Ok(Response::new(pb::PluginInfo { name, vendor_version }))
     }
 
-    async fn get_plugin_capabilities(
-        &self,
-        _: Request<Empty>,
-    ) -> Result<Response<pb::PluginCapabilities>, Status> {
+    async fn get_plugin_capabilities(&self, _: Request<Empty>) -> Answer<pb::PluginCapabilities> {
         let kind = |number| Some(pb::CapabilityKind { number });
+        let service =
+            |number| pb::PluginCapability { service: kind(number), volume_expansion: None };
         let capabilities = vec![
-            pb::PluginCapability { service: kind(CONTROLLER_SERVICE), volume_expansion: None },
-            pb::PluginCapability {
-                service: kind(GROUP_CONTROLLER_SERVICE),
-                volume_expansion: None,
-            },
+            service(CONTROLLER_SERVICE),
+            service(GROUP_CONTROLLER_SERVICE),
             pb::PluginCapability { service: None, volume_expansion: kind(ONLINE_EXPANSION) },
         ];
         Ok(Response::new(pb::PluginCapabilities { capabilities }))
     }
 
     /// A restart would not bring the cluster back, so this does not ask it.
-    async fn probe(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
+    async fn probe(&self, _: Request<Empty>) -> Answer<Empty> {
         Ok(Response::new(Empty {}))
     }
 }

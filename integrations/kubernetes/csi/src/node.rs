@@ -21,7 +21,7 @@ use crate::capability::{Access, Capability, Sharing};
 use crate::identity::{Identity, capabilities};
 use crate::metrics::Metrics;
 use crate::names;
-use crate::status::{internal, required};
+use crate::status::{Answer, internal, required};
 use shared::SharedVolume;
 use spline_admin::MdsClient;
 use spline_rpc::csi::{self as pb, Empty};
@@ -38,8 +38,6 @@ const GET_VOLUME_STATS: i32 = 2;
 const EXPAND_VOLUME: i32 = 3;
 const VOLUME_CONDITION: i32 = 4;
 const SINGLE_NODE_MULTI_WRITER: i32 = 5;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// What the service works with.
 pub struct NodeSettings {

@@ -2,7 +2,10 @@
 
 use spline_admin::Error;
 use std::fmt::Display;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
+
+/// How a call ends.
+pub(crate) type Answer<T> = Result<Response<T>, Status>;
 
 /// Why the cluster has refused a call, or not answered it.
 pub(crate) fn of_cluster(error: Error) -> Status {

@@ -54,8 +54,7 @@ pub async fn run(client: Client, controller: Controller) {
         watch(&context, Api::all(client.clone()), (), "ReconcileClaim", claims::reconcile),
         watch(&context, Api::all(client.clone()), (), "ReconcileVolume", volumes::reconcile),
         watch(&context, Api::all(client.clone()), (), "ReportCapacity", capacity::reconcile),
-        snapshots::watch_single(&context),
-        snapshots::watch_groups(&context),
+        snapshots::watch_all(&context),
     );
 }
 

@@ -48,12 +48,8 @@ static GROUPS: Kind = Kind {
     being_deleted: "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-deleted",
 };
 
-pub(super) async fn watch_single(context: &Arc<Context>) {
-    watch_kind(context, &SINGLE).await;
-}
-
-pub(super) async fn watch_groups(context: &Arc<Context>) {
-    watch_kind(context, &GROUPS).await;
+pub(super) async fn watch_all(context: &Arc<Context>) {
+    tokio::join!(watch_kind(context, &SINGLE), watch_kind(context, &GROUPS));
 }
 
 async fn watch_kind(context: &Arc<Context>, kind: &'static Kind) {

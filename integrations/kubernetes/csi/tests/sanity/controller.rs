@@ -93,10 +93,8 @@ async fn volumes_are_created_grown_and_deleted_any_number_of_times() -> anyhow::
 
     let expand = async |volume: &str, capacity_range| {
         let request = pb::ExpandRequest { volume_id: volume.into(), capacity_range };
-        rig.controller()
-            .controller_expand_volume(request)
-            .await
-            .map(|it| it.get_ref().capacity_bytes)
+        let expanded = rig.controller().controller_expand_volume(request).await;
+        expanded.map(|it| it.get_ref().capacity_bytes)
     };
     refused(expand("", range(GIB, 0)).await, InvalidArgument, "volume_id");
     refused(expand("k8s/none", None).await, InvalidArgument, "capacity_range");

@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
 
+type Answer<T> = Result<Response<T>, Status>;
+
 #[derive(Default, Debug)]
 pub(crate) struct Machine(Mutex<State>);
 
@@ -57,7 +59,7 @@ impl Machine {
         state.may_fail()
     }
 
-    fn answer(&self, volume: &str) -> Result<Response<DeviceState>, Status> {
+    fn answer(&self, volume: &str) -> Answer<DeviceState> {
         let state = self.state();
         let path = state.devices.get(volume).map(ToString::to_string).unwrap_or_default();
         let health = if state.is_fenced { DeviceHealth::Fenced } else { DeviceHealth::Serving };
@@ -77,7 +79,7 @@ impl Machine {
             .into_service()
     }
 
-    async fn map(&self, request: Request<DeviceRequest>) -> Result<Response<DeviceState>, Status> {
+    async fn map(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         let volume = request.into_inner().volume;
         self.change(|state| {
             let free = (0..).map(Device).find(|it| !state.devices.values().any(|used| used == it));
@@ -86,10 +88,7 @@ impl Machine {
         self.answer(&volume)
     }
 
-    async fn unmap(
-        &self,
-        request: Request<DeviceRequest>,
-    ) -> Result<Response<DeviceState>, Status> {
+    async fn unmap(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         let volume = request.into_inner().volume;
         self.change(|state| {
             let device = state.devices.remove(&volume);
@@ -99,14 +98,11 @@ impl Machine {
         self.answer(&volume)
     }
 
-    async fn inspect(
-        &self,
-        request: Request<DeviceRequest>,
-    ) -> Result<Response<DeviceState>, Status> {
+    async fn inspect(&self, request: Request<DeviceRequest>) -> Answer<DeviceState> {
         self.answer(&request.get_ref().volume)
     }
 
-    async fn replicas(&self, _: Request<DeviceRequest>) -> Result<Response<ReplicaHealth>, Status> {
+    async fn replicas(&self, _: Request<DeviceRequest>) -> Answer<ReplicaHealth> {
         self.state().replicas.clone().map(Response::new).ok_or(Status::unavailable("no leader"))
     }
 }

@@ -91,13 +91,8 @@ impl Rig {
     pub(crate) async fn snapshot(&self, volume: &str, name: &str) -> Result<pb::Snapshot, Status> {
         let request =
             pb::CreateSnapshotRequest { source_volume_id: volume.into(), name: name.into() };
-        Ok(self
-            .controller()
-            .create_snapshot(request)
-            .await?
-            .into_inner()
-            .snapshot
-            .unwrap_or_default())
+        let created = self.controller().create_snapshot(request).await?;
+        Ok(created.into_inner().snapshot.unwrap_or_default())
     }
 
     /// Writes one block, behind the driver's back.
