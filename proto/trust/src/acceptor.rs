@@ -168,11 +168,8 @@ impl Acceptor {
             return self.trust.refuse(Refusal::Crowded, there);
         };
         let handshakes = is_limited.then(|| Arc::clone(&self.handshakes));
-        self.arrivals.spawn(
-            NewConnection { trust: self.trust.clone(), here, there, source, handshakes }
-                .admit(tcp, permit)
-                .boxed(),
-        );
+        let new = NewConnection { trust: self.trust.clone(), here, there, source, handshakes };
+        self.arrivals.spawn(new.admit(tcp, permit).boxed());
     }
 
     fn source(&mut self, here: SocketAddr, there: SocketAddr) -> Source {

@@ -105,21 +105,16 @@ impl Authority {
     /// # Errors
     /// If it can not be read, or is damaged.
     pub fn load(path: &Path) -> Result<Option<Self>, TrustError> {
-        private_files::load(
-            path,
-            Self::decode,
-            "copy it from another metadata server, or from a backup",
-        )
+        let remedy = "copy it from another metadata server, or from a backup";
+        private_files::load(path, Self::decode, remedy)
     }
 }
 
 /// The authority's name follows from its key: two authorities differ by name, and issuing needs no
 /// parser of certificates.
 fn own_params(key: &HostKey) -> Result<CertificateParams, TrustError> {
-    let mut params = params(
-        &format!("Spline authority {}", Fingerprint::of(key.public().as_bytes())),
-        Vec::new(),
-    )?;
+    let name = format!("Spline authority {}", Fingerprint::of(key.public().as_bytes()));
+    let mut params = params(&name, Vec::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     Ok(params)

@@ -108,15 +108,8 @@ pub(crate) fn verify<'a, 'der: 'a>(
             continue;
         }
         // Every host is client and server, so one usage stands for both.
-        match parsed.verify_for_usage(
-            algorithms,
-            &[anchor],
-            &[],
-            time,
-            KeyUsage::client_auth(),
-            None,
-            None,
-        ) {
+        let usage = KeyUsage::client_auth();
+        match parsed.verify_for_usage(algorithms, &[anchor], &[], time, usage, None, None) {
             Ok(_) => {
                 let host = host_in(&parsed).ok_or(Refusal::NoHost)?;
                 return Ok(VerifiedHost { host, issuer: Fingerprint::of(authority) });

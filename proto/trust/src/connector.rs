@@ -75,11 +75,7 @@ impl Trust {
         address: SocketAddr,
         role: Role,
     ) -> io::Result<Stream> {
-        let own = self
-            .view()
-            .credentials
-            .clone()
-            .ok_or_else(|| io::Error::other("this host has not joined"))?;
+        let own = self.credentials().ok_or_else(|| io::Error::other("this host has not joined"))?;
         self.secure(Carrier::Relayed(pipe), address, role, own).await
     }
 

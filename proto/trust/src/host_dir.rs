@@ -55,11 +55,8 @@ impl HostDir {
     /// # Errors
     /// If they can not be read, or are damaged.
     pub fn load(&self) -> Result<Option<Credentials>, TrustError> {
-        private_files::load(
-            &self.file(),
-            Credentials::decode,
-            "remove it, and let this host join again: spline host add",
-        )
+        let remedy = "remove it, and let this host join again: spline host add";
+        private_files::load(&self.file(), Credentials::decode, remedy)
     }
 
     /// Replaces the credentials, atomically and durably.
@@ -114,13 +111,8 @@ impl HostDir {
     /// # Errors
     /// If they can not be written.
     pub fn set_servers(&self, servers: &[String]) -> Result<(), TrustError> {
-        let lines = servers.join("\n") + "\n";
-        private_files::replace_with_mode(
-            &self.0.join(SERVERS),
-            lines.as_bytes(),
-            self.prepare()?,
-            0o644,
-        )
+        let (path, lines) = (self.0.join(SERVERS), servers.join("\n") + "\n");
+        private_files::replace_with_mode(&path, lines.as_bytes(), self.prepare()?, 0o644)
     }
 
     /// Replaces the recorded IP addresses. Host names stay, because they still lead to the cluster
@@ -136,11 +128,8 @@ impl HostDir {
 
     /// The recorded metadata servers; empty if there are none.
     pub fn servers(&self) -> Vec<String> {
-        fs::read_to_string(self.0.join(SERVERS))
-            .unwrap_or_default()
-            .split_whitespace()
-            .map(str::to_owned)
-            .collect()
+        let lines = fs::read_to_string(self.0.join(SERVERS)).unwrap_or_default();
+        lines.split_whitespace().map(str::to_owned).collect()
     }
 
     /// The recorded metadata servers, if there are any and `configured` is the default.

@@ -70,13 +70,8 @@ pub struct Stream {
 
 impl Stream {
     pub(crate) fn plain(tcp: TcpStream, here: SocketAddr, peer: Peer) -> Self {
-        Self {
-            transport: Transport::Plain(tcp),
-            here,
-            peer,
-            switch: Arc::default(),
-            presence: None,
-        }
+        let transport = Transport::Plain(tcp);
+        Self { transport, here, peer, switch: Arc::default(), presence: None }
     }
 
     pub(crate) fn tls(tls: TlsStream<Socket>, here: SocketAddr, peer: Peer) -> Self {

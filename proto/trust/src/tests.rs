@@ -128,13 +128,16 @@ impl Node {
         caller
     }
 
+    /// Connects, and sends a 7.
+    async fn greet(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
+        let mut stream = self.trust.connect(address, role).await?;
+        send(&mut stream, 7).await;
+        Ok(stream)
+    }
+
     /// Both ends of a connection to a metadata server: this one's, and the server's.
     async fn call(&self, server: &mut Node) -> (Stream, Stream) {
-        let calling = async {
-            let mut stream = self.trust.connect(server.address, Role::Mds).await.unwrap();
-            send(&mut stream, 7).await;
-            stream
-        };
+        let calling = async { self.greet(server.address, Role::Mds).await.unwrap() };
         let (made, (mut accepted, _)) = tokio::join!(calling, soon(server.acceptor.accept()));
         assert_eq!(accepted.peek().await.unwrap(), Some(7));
         assert_eq!(hear(&mut accepted).await.unwrap(), 7);
@@ -143,11 +146,7 @@ impl Node {
 
     async fn fails_to_call(&self, server: &mut Node, role: Role, words: &str) {
         let address = server.address;
-        let calling = async {
-            let mut stream = self.trust.connect(address, role).await?;
-            send(&mut stream, 7).await;
-            hear(&mut stream).await
-        };
+        let calling = async { hear(&mut self.greet(address, role).await?).await };
         says(server.refusing(calling).await, words);
     }
 }

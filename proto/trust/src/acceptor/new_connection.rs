@@ -137,11 +137,8 @@ impl NewConnection {
         let check = PeerCheck::new(Anchor::View(view), None);
         let Ok(config) = check.server(&own) else { return self.refuse(Refusal::Handshake) };
 
-        match TlsAcceptor::from(Arc::new(config))
-            .accept(Socket::new(Carrier::Tcp(tcp)))
-            .into_fallible()
-            .await
-        {
+        let accept = TlsAcceptor::from(Arc::new(config)).accept(Socket::new(Carrier::Tcp(tcp)));
+        match accept.into_fallible().await {
             Ok(tls) => {
                 let kind = check
                     .shown
@@ -189,14 +186,12 @@ fn tolerate(mut stream: Stream, mut permit: Permit) -> Stream {
     let (presence, gone) = oneshot::channel::<()>();
     stream.presence = Some(Box::new(presence));
     let switch = Arc::clone(&stream.switch);
-    tokio::spawn(
-        async move {
-            tokio::select! {
-                _ = gone => {}
-                refusal = expiry(&mut permit) => switch.turn_off(End::Refused(refusal)),
-            }
+    let watch = async move {
+        tokio::select! {
+            _ = gone => {}
+            refusal = expiry(&mut permit) => switch.turn_off(End::Refused(refusal)),
         }
-        .boxed(),
-    );
+    };
+    tokio::spawn(watch.boxed());
     stream
 }

@@ -16,14 +16,8 @@ fn files_of_version_1_keep_their_bytes_and_meaning() {
     assert_eq!(credentials.host().dns_names(), ["7.host2.host.spline", "gateway.spline"]);
     assert_eq!(authority.credentials(credentials.host()).unwrap().issuer(), credentials.issuer());
     says(Credentials::decode(&HOST.replace("spline-host 1", "spline-host 2")), "later release");
-    says(
-        Credentials::new(
-            HostKey::generate().unwrap(),
-            credentials.certificate().clone(),
-            credentials.authorities().to_vec(),
-        ),
-        "another key",
-    );
+    let (other, own) = (HostKey::generate().unwrap(), credentials.certificate().clone());
+    says(Credentials::new(other, own, credentials.authorities().to_vec()), "another key");
     says(AUTHORITY.parse::<Certificate>(), "not one certificate");
     for length in (0..HOST.len() - 1).step_by(7) {
         Credentials::decode(&HOST[..length]).unwrap_err();
@@ -61,34 +55,29 @@ fn a_policy_of_version_1_keeps_its_bytes() {
         chunkservers: [(4, "a".parse().unwrap())].into(),
         ..policies::revoking(&authority, "a", 3)
     };
+    let assert_golden = |policy: &Policy, golden: &str| {
+        let encoded = policy.encode_with(Some(authority.fingerprint()));
+        assert_eq!(String::from_utf8(encoded).unwrap(), golden);
+        assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), *policy);
+    };
 
-    assert_eq!(
-        String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(),
-        golden
-    );
-    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+    assert_golden(&policy, &golden);
     assert_eq!(Policy::decode(&policy.encode()).unwrap(), policy);
 
     let policy = Policy { workers: Some(["a".parse().unwrap()].into()), ..policy };
     let golden = golden.replace(r#""a"}}"#, r#""a"},"workers":["a"]}"#);
-    assert_eq!(
-        String::from_utf8(policy.encode_with(Some(authority.fingerprint()))).unwrap(),
-        golden
-    );
-    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+    assert_golden(&policy, &golden);
 
     let policy = Policy { lowest_unlisted: Some(Generation::new(5)), ..policy };
     let golden = golden.replace(r#"["a"]}"#, r#"["a"],"lowest_unlisted":5}"#);
-    assert_eq!(policy.encode_with(Some(authority.fingerprint())), golden.as_bytes());
-    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+    assert_golden(&policy, &golden);
 
     let tenant = "2.acme".parse().unwrap();
     let tenants = vec![crate::TenantTerms { tenant, ids_max: 200, stored_bytes_max: Some(7) }];
     let policy = Policy { tenants, ..policy };
     let terms = r#":5,"tenants":[{"tenant":"2.acme","ids_max":200,"stored_bytes_max":7}]}"#;
     let golden = golden.replace(":5}", terms);
-    assert_eq!(policy.encode_with(Some(authority.fingerprint())), golden.as_bytes());
-    assert_eq!(Policy::decode(golden.as_bytes()).unwrap(), policy);
+    assert_golden(&policy, &golden);
 
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }

@@ -58,13 +58,8 @@ async fn a_local_caller_that_has_closed_is_not_taken_for_root() {
 #[tokio::test]
 async fn a_server_of_another_role_is_refused_and_counted() {
     let (_, client, mut server) = cluster().await;
-    client
-        .fails_to_call(
-            &mut server,
-            Role::Chunkserver,
-            "not accepted as chunkserver: host lacks the role",
-        )
-        .await;
+    let words = "not accepted as chunkserver: host lacks the role";
+    client.fails_to_call(&mut server, Role::Chunkserver, words).await;
     let (mut registry, mut page) =
         (prometheus_client::registry::Registry::default(), String::new());
     client.trust.register(&mut registry);
@@ -76,21 +71,11 @@ async fn a_server_of_another_role_is_refused_and_counted() {
 #[tokio::test]
 async fn another_cluster_is_refused_by_either_side() {
     let ((ours, _, mut server), (theirs, client, _)) = (cluster().await, cluster().await);
-    client
-        .fails_to_call(
-            &mut server,
-            Role::Mds,
-            "not accepted as mds: certificate is of another cluster",
-        )
-        .await;
+    let words = "not accepted as mds: certificate is of another cluster";
+    client.fails_to_call(&mut server, Role::Mds, words).await;
     client.trust.apply(closed(1, &[&ours, &theirs])).unwrap();
-    client
-        .fails_to_call(
-            &mut server,
-            Role::Mds,
-            "refuses this host: certificate is of another cluster",
-        )
-        .await;
+    let words = "refuses this host: certificate is of another cluster";
+    client.fails_to_call(&mut server, Role::Mds, words).await;
     server.counts(Refusal::Foreign, 1).await;
 }
 
@@ -206,12 +191,8 @@ async fn no_plain_byte_follows_a_failed_handshake() {
 async fn a_server_without_a_certificate_says_so_until_it_finds_one() {
     let ((authority, client, _), mut server) = (cluster().await, Node::new().await);
     client.fails_to_call(&mut server, Role::Mds, "run `spline join` on its host").await;
-    server
-        .trust
-        .dir()
-        .unwrap()
-        .store(&authority.credentials(&host("late", 1, Role::Mds)).unwrap())
-        .unwrap();
+    let late = authority.credentials(&host("late", 1, Role::Mds)).unwrap();
+    server.trust.dir().unwrap().store(&late).unwrap();
     until(|| server.trust.host().is_some()).await;
     client.call(&mut server).await;
 }
@@ -251,14 +232,9 @@ async fn a_host_of_gateways_is_taken_for_a_worker_only_while_the_policy_allows_i
     };
     let address = server.address;
     let calls = async |server: &mut Node| {
-        let calling = async {
-            let mut stream = client.trust.connect(address, Role::Worker).await.unwrap();
-            send(&mut stream, 7).await;
-            stream
-        };
-        assert!(
-            tokio::join!(calling, soon(server.acceptor.accept())).0.peer().may_act_as(Role::Worker)
-        );
+        let calling = async { client.greet(address, Role::Worker).await.unwrap() };
+        let (made, _) = tokio::join!(calling, soon(server.acceptor.accept()));
+        assert!(made.peer().may_act_as(Role::Worker));
     };
 
     client.trust.apply(closed(1, &[&authority])).unwrap();

@@ -62,10 +62,8 @@ impl Trust {
         match view.judge(&one.basis, one.address, date) {
             Verdict::Keep => one.ends = None,
             Verdict::Renew => {
-                let delay = GRACE
-                    + Duration::from_millis(
-                        RandomState::new().hash_one(one.address) % SPREAD_MILLIS,
-                    );
+                let millis = RandomState::new().hash_one(one.address) % SPREAD_MILLIS;
+                let delay = GRACE + Duration::from_millis(millis);
                 if *one.ends.get_or_insert(now + delay) <= now {
                     switch.turn_off(End::Outdated);
                     return false;
