@@ -176,14 +176,9 @@ impl Admission<'_> {
     /// there is such a handle, which then has the owner's locks.
     fn pass_on(&mut self, owner: LockOwner, ino: Ino, from: HandleId) -> bool {
         let State { handles, slots, records, .. } = self.state;
-        let asks = |id| {
-            slots
-                .unanswered()
-                .any(|it| it.handle == Some(id) && it.lock().is_some_and(|it| it.owner == owner))
-        };
-        let is_released = |id| {
-            slots.unanswered().any(|it| it.handle == Some(id) && it.purpose == Purpose::Release)
-        };
+        let calls = |id| slots.unanswered().filter(move |it| it.handle == Some(id));
+        let asks = |id| calls(id).any(|it| it.lock().is_some_and(|it| it.owner == owner));
+        let is_released = |id| calls(id).any(|it| it.purpose == Purpose::Release);
 
         let newer = handles.of(ino).filter(|it| it.id > from && !is_released(it.id));
         let heir =

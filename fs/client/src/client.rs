@@ -144,16 +144,12 @@ impl<K: Kernel> Client<K> {
 
         let Settings { host, path, user, is_read_only } = settings.clone();
         let known = self.state.registration();
+        let answered = self.state.slots.numbers_of(CallSlot::has_succeeded).pop();
         self.outbox.push(ToServer::Hello(Hello {
             mount: known.mount,
             is_new: !known.is_welcomed,
             origin: known.origin,
-            answered: self
-                .state
-                .slots
-                .numbers_of(CallSlot::has_succeeded)
-                .pop()
-                .unwrap_or_default(),
+            answered: answered.unwrap_or_default(),
             durable: self.state.durable(),
             host,
             path,

@@ -65,18 +65,10 @@ pub async fn run(
     let direct_path = DirectPath::new(chunkservers.is_some());
     let client = Client::new(kernel, State::load(memory, now)?, direct_path, now);
     let (link, search, ending_since) = (None, None, None);
-    EventLoop {
-        client,
-        locator,
-        settings,
-        link,
-        search,
-        heard_at: now,
-        served_at: now,
-        ending_since,
-    }
-    .run(chunkservers.as_deref())
-    .await
+    let (heard_at, served_at) = (now, now);
+    EventLoop { client, locator, settings, link, search, heard_at, served_at, ending_since }
+        .run(chunkservers.as_deref())
+        .await
 }
 
 struct EventLoop<K> {

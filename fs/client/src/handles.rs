@@ -145,9 +145,7 @@ impl Handles {
     }
 
     pub(crate) fn forget_owners(&mut self, records: &mut Records, ino: Ino, owners: &[LockOwner]) {
-        for id in Vec::from_iter(self.of(ino).map(|handle| handle.id)) {
-            self.update(records, id, |handle| handle.owners.retain(|it| !owners.contains(it)));
-        }
+        self.update_all_of(records, ino, |handle| handle.owners.retain(|it| !owners.contains(it)));
     }
 
     /// Breaks those that have written or locked. Returns their inodes.

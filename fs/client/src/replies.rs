@@ -52,14 +52,7 @@ impl Replies<'_> {
 
     /// Gives a request a result that does not come from the server.
     pub(crate) fn take_result(&mut self, number: ChangeNumber, result: Result<Value, Errno>) {
-        self.take_answer(Answer {
-            id: number.0,
-            result,
-            inodes: Vec::new(),
-            lease_milliseconds: 0,
-            has_name_lease: false,
-            is_space_low: true,
-        });
+        self.take_answer(Answer { is_space_low: true, ..Answer::bare(number.0, result) });
     }
 
     /// Ends a request without the server.

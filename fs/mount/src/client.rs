@@ -85,22 +85,18 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
 
 fn watch_for_end(device: Arc<AsyncFd<OwnedFd>>, events: UnboundedSender<Event>) -> io::Result<()> {
     let (mut terminate, stops) = (signal(SignalKind::terminate())?, events.clone());
-    tokio::spawn(
-        async move {
-            terminate.recv().await;
-            let _ = stops.send(Event::Stop);
-        }
-        .boxed(),
-    );
+    let watch_stop = async move {
+        terminate.recv().await;
+        let _ = stops.send(Event::Stop);
+    };
+    tokio::spawn(watch_stop.boxed());
 
     // The unmount does not make the device readable.
-    tokio::spawn(
-        async move {
-            if device.ready(Interest::ERROR).await.is_ok() {
-                let _ = events.send(Event::Unmounted);
-            }
+    let watch_unmount = async move {
+        if device.ready(Interest::ERROR).await.is_ok() {
+            let _ = events.send(Event::Unmounted);
         }
-        .boxed(),
-    );
+    };
+    tokio::spawn(watch_unmount.boxed());
     Ok(())
 }

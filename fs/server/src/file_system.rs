@@ -246,8 +246,8 @@ impl Thread {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(committer::run(shared.clone()).boxed_local());
         tasks.spawn_local(cleaner::run(shared.clone()).boxed_local());
-        tasks.spawn_local(tier::run_moves(shared.clone()).boxed_local());
-        tasks.spawn_local(tier::run_deletion(shared.clone()).boxed_local());
+        tasks.spawn_local(tier::run_jobs(shared.clone(), tier::MOVES).boxed_local());
+        tasks.spawn_local(tier::run_jobs(shared.clone(), tier::DELETION).boxed_local());
         tasks.spawn_local(tier::copy_back(shared.clone()).boxed_local());
         tasks.spawn_local(ticker::prove(shared.clone()).boxed_local());
         tasks.spawn_local(ticker::run(shared.clone(), self.publish.clone()).boxed_local());

@@ -109,11 +109,8 @@ pub(crate) fn pack(
         round_up(hot.end).min(rest).saturating_sub(hot.start.max(window.range.start))
     };
     let passed_bytes = window.hot.iter().map(passed).sum();
-    Ok(Packed {
-        plan,
-        passed_bytes,
-        rest: Some(rest).filter(|rest| *rest < range.end.min(file.size)),
-    })
+    let rest = Some(rest).filter(|rest| *rest < range.end.min(file.size));
+    Ok(Packed { plan, passed_bytes, rest })
 }
 
 /// One step of retiring the blocks of a region, from `offset` on, whose bytes the store has.

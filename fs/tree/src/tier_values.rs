@@ -218,12 +218,8 @@ impl ColdExtent {
     /// What it has of a range of its file.
     pub fn within(self, range: Range<u64>) -> Option<Self> {
         let (start, end) = (self.start.max(range.start), self.end.min(range.end));
-        (start < end).then(|| Self {
-            start,
-            end,
-            offset: self.offset + (start - self.start),
-            ..self
-        })
+        let skipped = start - self.start;
+        (start < end).then(|| Self { start, end, offset: self.offset + skipped, ..self })
     }
 
     /// Whether both have the offsets of one file at the same places of one object.

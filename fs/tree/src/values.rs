@@ -240,12 +240,8 @@ impl Inode {
     pub(crate) fn deleted(ino: Ino) -> Self {
         let many = u64::MAX / 2;
         let extras = InodeExtras { quota: None, stored_bytes: many, cold_bytes: many };
-        Self {
-            ino,
-            extras,
-            counts: InodeTotals { blocks: many, ..Default::default() },
-            ..Self::default()
-        }
+        let counts = InodeTotals { blocks: many, ..Default::default() };
+        Self { ino, extras, counts, ..Self::default() }
     }
 
     /// Refuses numbers with which operations could overflow.

@@ -146,6 +146,7 @@ coded! {
 
 coded! {
     /// Registers a mount, or continues it.
+    #[derive(Default)]
     pub struct Hello {
         pub mount: MountId,
         /// No server has welcomed this id yet.
@@ -192,6 +193,14 @@ coded! {
         /// Writes must wait for their answers, so that `write` itself can report `ENOSPC`, or
         /// `EDQUOT` for one of the inodes.
         pub is_space_low: bool,
+    }
+}
+
+impl Answer {
+    /// One without inodes, leases or a warning.
+    pub fn bare(id: u64, result: Result<Value, Errno>) -> Self {
+        let (inodes, lease_milliseconds, has_name_lease, is_space_low) = Default::default();
+        Self { id, result, inodes, lease_milliseconds, has_name_lease, is_space_low }
     }
 }
 

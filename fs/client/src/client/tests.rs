@@ -94,14 +94,8 @@ impl Client<PlayedKernel> {
                 }
                 _ => continue,
             };
-            let answer = Answer {
-                id,
-                result,
-                inodes: vec![LeasedInode { attributes, has_lease: false }],
-                lease_milliseconds: 0,
-                has_name_lease: false,
-                is_space_low: false,
-            };
+            let inodes = vec![LeasedInode { attributes, has_lease: false }];
+            let answer = Answer { inodes, ..Answer::bare(id, result) };
             self.take_message(ToMount::Answer(answer), Moment::now());
         }
         changes
@@ -121,12 +115,8 @@ impl Client<PlayedKernel> {
 
     fn write(&mut self, handle: HandleId, offset: Option<u64>) -> u64 {
         let write = Write { ino: FILE, offset, clears_setuid: false, data: "data".into() };
-        self.call(Call::Write {
-            handle,
-            wait_for: WaitFor::Slot,
-            bypasses_pages: offset.is_none(),
-            write,
-        })
+        let bypasses_pages = offset.is_none();
+        self.call(Call::Write { handle, wait_for: WaitFor::Slot, bypasses_pages, write })
     }
 
     /// The answer names the file, with a lease.
@@ -138,14 +128,9 @@ impl Client<PlayedKernel> {
 
         let Some(ToServer::Change(request)) = self.outbox.pop() else { panic!("not sent") };
         let attributes = Attributes { ino: FILE, ..Attributes::default() };
-        self.replies(Moment::now()).take_answer(Answer {
-            id: request.number.0,
-            result: Ok(Value::Inode(FILE)),
-            inodes: vec![LeasedInode { attributes, has_lease: true }],
-            lease_milliseconds,
-            has_name_lease: false,
-            is_space_low: false,
-        });
+        let inodes = vec![LeasedInode { attributes, has_lease: true }];
+        let bare = Answer::bare(request.number.0, Ok(Value::Inode(FILE)));
+        self.replies(Moment::now()).take_answer(Answer { inodes, lease_milliseconds, ..bare });
     }
 
     fn knows_as_missing(&mut self, name: &'static str) -> bool {

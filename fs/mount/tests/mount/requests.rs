@@ -145,11 +145,8 @@ fn changes_of_data() {
     ] {
         let write = Write { ino: INO, offset, clears_setuid: fuse_flags == 4, data: "xyz".into() };
         let body = format!("8:9 8:1 4:3 4:{fuse_flags} 8:0 4:{flags:x} 4:0 xyz");
-        check(
-            16,
-            &body,
-            Call::Write { handle: HANDLE, wait_for, bypasses_pages: fuse_flags == 2, write },
-        );
+        let bypasses_pages = fuse_flags == 2;
+        check(16, &body, Call::Write { handle: HANDLE, wait_for, bypasses_pages, write });
     }
 
     for (mode, punches, keeps_size) in [(0, false, false), (3, true, true), (0x10, true, false)] {

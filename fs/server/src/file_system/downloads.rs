@@ -100,7 +100,6 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    // No update can panic half way, so a poisoned lock is usable.
     /// As it was opened before, if it was.
     pub(super) async fn get(&self) -> Result<TierFolder, Error> {
         let opened = self.line.lock().folder.clone();

@@ -38,11 +38,8 @@ pub(super) async fn grant(shared: &Shared, connection: &Connection) -> Result<()
                 return Ok(());
             }
             let grant = era.and_then(|era| {
-                Some(SpaceGrant {
-                    era: era.get(),
-                    epoch: engine.lend_epoch(connection)?.get(),
-                    span,
-                })
+                let epoch = engine.lend_epoch(connection)?.get();
+                Some(SpaceGrant { era: era.get(), epoch, span })
             });
             connection.send(&ToMount::Granted(grant));
             if grant.is_none() {

@@ -16,5 +16,5 @@ mod steps;
 mod walks;
 
 pub(super) use copies::copy_back;
-pub(super) use jobs::{is_idle, run_deletion, run_moves, status};
+pub(super) use jobs::{DELETION, MOVES, is_idle, run_jobs, status};
 pub(super) use walks::walk;

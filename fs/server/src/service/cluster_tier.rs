@@ -136,12 +136,8 @@ impl TierLink for ClusterTier {
     fn tell(&self, event: TierEvent) -> BoxFuture<'_, Result<(), Error>> {
         let event = match event {
             TierEvent::Found { settings, is_foreign } => {
-                let TierSettings {
-                    place: TierPlace { store, folder },
-                    after_seconds,
-                    keep_seconds,
-                    is_on,
-                } = settings;
+                let TierSettings { place, after_seconds, keep_seconds, is_on } = settings;
+                let TierPlace { store, folder } = place;
                 let settings =
                     Some(pb::TierSettings { store, folder, after_seconds, keep_seconds });
                 Event::Found(pb::FoundTier { settings, on: is_on, foreign: is_foreign })
@@ -155,12 +151,8 @@ impl TierLink for ClusterTier {
         Box::pin(async move {
             let cluster = self.client.cluster_id();
             let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
-            self.client
-                .metadata_leader()
-                .ask(call, pb::file_systems::NoteTier, request)
-                .await
-                .map(drop)
-                .map_err(failed)
+            let leader = self.client.metadata_leader();
+            leader.ask(call, pb::file_systems::NoteTier, request).await.map(drop).map_err(failed)
         })
     }
 }
@@ -184,12 +176,8 @@ fn tier_order(told: pb::FileSystemTier) -> TierOrder {
         _ => TierMode::Leaving,
     };
     let (place, is_on) = (TierPlace { store, folder }, mode == TierMode::On);
-    TierOrder {
-        settings: TierSettings { place, after_seconds, keep_seconds, is_on },
-        mode,
-        is_foreign: told.foreign,
-        revision: told.revision,
-    }
+    let settings = TierSettings { place, after_seconds, keep_seconds, is_on };
+    TierOrder { settings, mode, is_foreign: told.foreign, revision: told.revision }
 }
 
 pub(super) fn report(status: &TierStatus) -> pb::TierReport {

@@ -122,15 +122,13 @@ impl Snapshots {
         open.insert(id, file_system.clone());
         self.metrics.snapshots.inc();
         let (all, running) = (self.clone(), file_system.clone());
-        tokio::spawn(
-            async move {
-                running.ended().await;
-                all.open.lock().await.remove(&id);
-                all.metrics.snapshots.dec();
-                reader.close().await;
-            }
-            .boxed(),
-        );
+        let close = async move {
+            running.ended().await;
+            all.open.lock().await.remove(&id);
+            all.metrics.snapshots.dec();
+            reader.close().await;
+        };
+        tokio::spawn(close.boxed());
         Ok(file_system)
     }
 

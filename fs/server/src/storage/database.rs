@@ -99,10 +99,8 @@ impl Rows for Checkpoint {
             Err(error) => Box::new(std::iter::once(Err(unreadable(error)))),
             Ok(rows) => Box::new(rows.map(|row| {
                 let (key, value) = row.map_err(unreadable)?;
-                Ok(Row {
-                    key: Key::from(key.value()),
-                    value: Bytes::copy_from_slice(value.value()),
-                })
+                let value = Bytes::copy_from_slice(value.value());
+                Ok(Row { key: Key::from(key.value()), value })
             })),
         }
     }

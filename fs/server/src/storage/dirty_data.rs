@@ -99,9 +99,7 @@ mod tests {
             copy_over(&mut whole, 0, &dirty.merged());
             assert_eq!((&part[..], whole), (&model[span.address as usize..][..50], model));
         }
-        assert_eq!(
-            dirty.merged().len(),
-            model.split(|it| *it == 0).filter(|it| !it.is_empty()).count()
-        );
+        let runs = model.split(|it| *it == 0).filter(|it| !it.is_empty());
+        assert_eq!(dirty.merged().len(), runs.count());
     }
 }

@@ -21,8 +21,6 @@ impl ScratchVolume {
     pub(crate) fn new(snapshot: Arc<dyn Volume>) -> Self {
         Self { snapshot, written: Mutex::default() }
     }
-
-    // An insert can not panic half way, so a poisoned lock is usable.
 }
 
 impl Volume for ScratchVolume {

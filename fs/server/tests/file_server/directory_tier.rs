@@ -38,15 +38,8 @@ impl DirectoryTier {
 
     fn within(dir: Arc<TempDir>, owner: u64, mode: Option<TierMode>) -> Arc<Self> {
         let (snapshots, does_open_hang, events, questions) = Default::default();
-        Arc::new(Self {
-            dir,
-            owner,
-            mode: mode.into(),
-            snapshots,
-            does_open_hang,
-            events,
-            questions,
-        })
+        let mode = Mutex::new(mode);
+        Arc::new(Self { dir, owner, mode, snapshots, does_open_hang, events, questions })
     }
 
     pub(crate) fn objects(&self) -> Vec<PathBuf> {

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_fileserver::Volume;
+use spline_fileserver::{Lender, Volume};
 use spline_types::lock::Mutex;
-use spline_types::{ByteRange, Fault};
+use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,9 @@ pub(crate) struct MemoryVolume {
     pub(crate) is_frozen: watch::Sender<bool>,
     pub(crate) do_reads_hang: watch::Sender<bool>,
     pub(crate) is_pool_full: AtomicBool,
+    /// It lends this epoch, unless that is 0.
+    pub(crate) epoch: Mutex<u64>,
+    pub(crate) banned: Mutex<Vec<u32>>,
     /// If there is a list, it gets a copy in the middle and at the end of each write.
     pub(crate) crashes: Mutex<Option<Vec<Arc<Self>>>>,
 }
@@ -99,5 +102,30 @@ impl Volume for MemoryVolume {
 
     fn prove(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async { Ok(()) })
+    }
+
+    fn lender(&self) -> Option<&dyn Lender> {
+        if *self.epoch.lock() == 0 { None } else { Some(self) }
+    }
+}
+
+impl Lender for MemoryVolume {
+    fn epoch(&self) -> Epoch {
+        Epoch::new(*self.epoch.lock())
+    }
+
+    fn allocate(&self, _: ByteRange) -> BoxFuture<'_, Result<Era, Fault>> {
+        Box::pin(async { Ok(Era::new(1)) })
+    }
+
+    fn note_write(&self, _: ByteRange, _: &[Replication]) {}
+
+    fn banned(&self) -> Vec<u32> {
+        self.banned.lock().clone()
+    }
+
+    fn renew_epoch(&self) -> BoxFuture<'_, Result<Epoch, Fault>> {
+        *self.epoch.lock() += 1;
+        Box::pin(async { Ok(self.epoch()) })
     }
 }

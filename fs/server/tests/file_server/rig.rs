@@ -5,7 +5,7 @@ use crate::memory_volume::MemoryVolume;
 use bytes::Bytes;
 use spline_files::codec::Codec;
 use spline_files::*;
-use spline_fileserver::{FileSystem, Metrics, Opening, Rights, Volume};
+use spline_fileserver::{FileSystem, Metrics, Opening, Rights};
 use spline_trust::{Acceptor, Role, Trust};
 use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting};
 use std::sync::Arc;
@@ -30,20 +30,10 @@ impl Server {
     }
 
     pub(crate) fn open(volume: Arc<MemoryVolume>, origin: Origin) -> Self {
-        Self::open_through(volume.clone(), volume, origin)
-    }
-
-    /// `front` passes its requests on to `volume`.
-    pub(crate) fn open_through(
-        front: Arc<dyn Volume>,
-        volume: Arc<MemoryVolume>,
-        origin: Origin,
-    ) -> Self {
-        Self::open_with(front, volume, origin, DirectoryTier::new(None))
+        Self::open_with(volume, origin, DirectoryTier::new(None))
     }
 
     pub(crate) fn open_with(
-        front: Arc<dyn Volume>,
         volume: Arc<MemoryVolume>,
         origin: Origin,
         tier: Arc<DirectoryTier>,
@@ -59,7 +49,7 @@ impl Server {
             fence_every: Duration::from_hours(1),
             metrics,
         };
-        Self { file_system: FileSystem::start(front, opening).unwrap(), volume }
+        Self { file_system: FileSystem::start(volume.clone(), opening).unwrap(), volume }
     }
 
     /// The server that would follow if this one died now.
@@ -128,13 +118,8 @@ impl Peer {
     pub(crate) fn begin(&mut self, change: Change) -> ChangeRequest {
         self.number += 1;
         let (number, received) = (ChangeNumber(self.number), ChangeNumber(self.received));
-        let request = ChangeRequest {
-            number,
-            received,
-            time: Time::default(),
-            is_synchronous: false,
-            change,
-        };
+        let time = Time::default();
+        let request = ChangeRequest { number, received, time, is_synchronous: false, change };
         self.send(&ToServer::Change(request.clone()));
         request
     }
@@ -165,18 +150,7 @@ impl Peer {
 }
 
 pub(crate) fn hello(id: u64) -> Hello {
-    let (answered, durable, host, path, user, is_read_only) = Default::default();
-    Hello {
-        mount: MountId(id),
-        is_new: true,
-        origin: None,
-        answered,
-        durable,
-        host,
-        path,
-        user,
-        is_read_only,
-    }
+    Hello { mount: MountId(id), is_new: true, ..Hello::default() }
 }
 
 pub(crate) fn link(name: &str) -> Link {

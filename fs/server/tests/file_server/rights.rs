@@ -25,7 +25,7 @@ async fn the_server_refuses_the_changes_of_a_read_only_mount() {
 
 #[tokio::test]
 async fn a_confined_host_gets_no_address_and_maps_nothing() {
-    let (server, _) = crate::lending::start().await;
+    let server = crate::lending::start().await;
     let (mut mount, _) = server.greet_as(confined(), hello(1)).await;
     mount.send(&ToServer::Replayed);
     let ino = mount.create("a").await;

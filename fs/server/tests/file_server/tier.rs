@@ -46,7 +46,7 @@ impl Server {
 async fn start() -> (Server, Arc<DirectoryTier>, Peer, [Ino; 2]) {
     let (volume, tier) = (MemoryVolume::new(SIZE), DirectoryTier::new(None));
     spline_fileserver::format(volume.clone(), ORIGIN).await.unwrap();
-    let server = Server::open_with(volume.clone(), volume, ORIGIN, tier.clone());
+    let server = Server::open_with(volume, ORIGIN, tier.clone());
 
     let mut mount = server.mount(1).await;
     let files = [mount.create("a").await, mount.create("b").await];
@@ -112,7 +112,7 @@ async fn a_walk_saves_what_the_volume_has_of_a_missing_object() {
     first.volume.is_frozen.send_replace(true);
     std::fs::remove_file(tier.objects().remove(0)).unwrap();
 
-    let server = Server::open_with(volume.clone(), volume, CLONE, tier.clone());
+    let server = Server::open_with(volume, CLONE, tier.clone());
     let mut mount = server.mount(3).await;
     assert_eq!(server.walk(WalkAction::Verify).await.unreadable, []);
     server.until_usage(|usage| usage.cold_bytes >= 400_000).await;
@@ -123,8 +123,7 @@ async fn a_walk_saves_what_the_volume_has_of_a_missing_object() {
 async fn reads_of_a_store_that_hangs_fail_before_they_fill_the_window_of_their_mount() {
     let (first, tier, _mount, [a, _]) = start().await;
     tier.does_open_hang.send_replace(true);
-    let volume = first.volume.copy();
-    let server = Server::open_with(volume.clone(), volume, CLONE, tier.clone());
+    let server = Server::open_with(first.volume.copy(), CLONE, tier.clone());
     let mut mount = server.mount(2).await;
 
     (0..16).for_each(|_| mount.send(&ToServer::Query { id: 0, query: read(a) }));
@@ -136,8 +135,7 @@ async fn reads_of_a_store_that_hangs_fail_before_they_fill_the_window_of_their_m
 async fn a_store_that_hangs_delays_only_cold_reads() {
     let (first, tier, _mount, [a, b]) = start().await;
     tier.does_open_hang.send_replace(true);
-    let volume = first.volume.copy();
-    let server = Server::open_with(volume.clone(), volume, CLONE, tier.clone());
+    let server = Server::open_with(first.volume.copy(), CLONE, tier.clone());
     let mut mount = server.mount(2).await;
 
     mount.send(&ToServer::Query { id: 0, query: read(a) });
@@ -172,7 +170,7 @@ async fn the_way_back_fetches_everything_and_empties_the_store() {
 async fn a_copy_of_the_volume_reports_the_tier_as_foreign_and_reads_it() {
     let (first, tier, _mount, [a, _]) = start().await;
     let (volume, of_copy) = (first.volume.copy(), tier.of_copy());
-    let server = Server::open_with(volume.clone(), volume, CLONE, of_copy.clone());
+    let server = Server::open_with(volume, CLONE, of_copy.clone());
     let mut mount = server.mount(2).await;
 
     assert_eq!(mount.query(read(a)).await, Ok(Value::Bytes(data(0))));

@@ -28,17 +28,8 @@ pub(crate) struct Fixture {
 }
 
 pub(crate) fn hello(mount: MountId) -> Hello {
-    Hello {
-        mount,
-        is_new: true,
-        origin: None,
-        answered: ChangeNumber(0),
-        durable: ChangeNumber(0),
-        host: "h".into(),
-        path: "/m".into(),
-        user: USER,
-        is_read_only: false,
-    }
+    let (host, path) = ("h".into(), "/m".into());
+    Hello { mount, is_new: true, host, path, user: USER, ..Hello::default() }
 }
 
 pub(crate) fn request(mount: MountId) -> Request {

@@ -14,8 +14,10 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-const MOVES: [Job; 4] = [Job::Reconcile, Job::Pack, Job::Compact, Job::Leave];
-const DELETION: [Job; 4] = [Job::RecordDeaths, Job::Delete, Job::List, Job::End];
+pub(in crate::file_system) const MOVES: [Job; 4] =
+    [Job::Reconcile, Job::Pack, Job::Compact, Job::Leave];
+pub(in crate::file_system) const DELETION: [Job; 4] =
+    [Job::RecordDeaths, Job::Delete, Job::List, Job::End];
 /// Time between two looks at what is due.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The pause after a failure doubles from the first to the second.
@@ -25,26 +27,17 @@ const CLOSED_FAILURE_PAUSE: Duration = Duration::from_mins(1);
 /// A store that makes no progress for so long shows in the status.
 const SILENCE_SHOWN_AFTER: Duration = Duration::from_secs(5);
 
-pub(in crate::file_system) async fn run_moves(
+pub(in crate::file_system) async fn run_jobs(
     shared: Rc<Shared>,
+    jobs: [Job; 4],
 ) -> Result<Infallible, StorageError> {
-    run(&shared, MOVES).await
-}
-
-pub(in crate::file_system) async fn run_deletion(
-    shared: Rc<Shared>,
-) -> Result<Infallible, StorageError> {
-    run(&shared, DELETION).await
-}
-
-async fn run(shared: &Shared, jobs: [Job; 4]) -> Result<Infallible, StorageError> {
     loop {
         shared.until(|it| it.tier.exists() && it.is_serving() && !it.opening.is_snapshot).await;
         let mut has_run = false;
         for job in jobs {
             let wait = wait(&shared.engine(), job, Moment::now());
             if !wait.as_ref().is_ok_and(|wait| *wait != Some(Duration::ZERO)) {
-                run_once(shared, job, wait.err()).await?;
+                run_once(&shared, job, wait.err()).await?;
                 has_run = true;
             }
         }

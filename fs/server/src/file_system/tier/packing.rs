@@ -198,10 +198,8 @@ async fn fill(
 /// So damaged data does not keep all other data in the volume.
 async fn put_off(shared: &Shared, regions: &[Region]) -> TierResult {
     let touch = |tier: &mut Tier, region: &Region| {
-        tier.touch(
-            FileRange { ino: region.ino, range: region.range() },
-            now_seconds() + PUT_OFF_SECONDS,
-        )
+        let range = FileRange { ino: region.ino, range: region.range() };
+        tier.touch(range, now_seconds() + PUT_OFF_SECONDS)
     };
     step(shared, |tier| regions.iter().try_for_each(|region| touch(tier, region))).await
 }
