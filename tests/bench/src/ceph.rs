@@ -4,7 +4,8 @@
 //! Called by `main`. The OSDs' time does not count: it is the same for all. That of the client
 //! does, because librbd runs in fio itself.
 
-use crate::fio::{self, Measurement, Workload};
+use crate::fio::{self, Length, Measurement, Workload};
+use crate::replicated::Run;
 use crate::report::{self, Series};
 use crate::{cpu, guest};
 use anyhow::Context;
@@ -18,17 +19,6 @@ use std::path::PathBuf;
 const REPLICAS: usize = 3;
 /// The package with QEMU's rbd driver.
 const QEMU_DRIVER: &str = "qemu-block-extra";
-
-/// The extent of the measurement.
-#[derive(Clone, Copy, Debug)]
-pub struct Run {
-    /// Number of rounds.
-    pub rounds: usize,
-    /// Length of a run.
-    pub seconds: u32,
-    /// Used part of each image, bytes.
-    pub span: u64,
-}
 
 /// A way to an image.
 enum AccessPath {
@@ -45,7 +35,8 @@ impl AccessPath {
         match self {
             Self::Fio { config, image } => {
                 let before = cpu::of_children()?;
-                let figures = fio::run_on_image(config, image, workload, run.span, run.seconds)?;
+                let length = Length::Seconds(run.seconds);
+                let figures = fio::run_on_image_for(config, image, workload, run.span, length)?;
                 Ok((figures, cpu::of_children()? - before))
             }
             Self::Guest { socket, pids } => {
@@ -108,16 +99,12 @@ pub fn section(workloads: &[Workload], run: &Run) -> anyhow::Result<String> {
     for workload in workloads {
         let mut rows: Vec<_> =
             ways.iter().map(|(name, _)| ((*name).to_owned(), Series::default())).collect();
-        for round in 0..run.rounds {
-            for step in 0..ways.len() {
-                // Each round starts with another one, so that none always runs first or last.
-                let at = (round + step) % ways.len();
-                let (figures, cpu) = ways[at]
-                    .1
-                    .run(workload, run)
-                    .with_context(|| format!("{} {}", workload.name, ways[at].0))?;
-                rows[at].1.push(figures, cpu);
-            }
+        for at in report::turns(run.rounds, ways.len()) {
+            let (figures, cpu) = ways[at]
+                .1
+                .run(workload, run)
+                .with_context(|| format!("{} {}", workload.name, ways[at].0))?;
+            rows[at].1.push(figures, cpu);
         }
         text += &report::rows(workload.name, "librbd", workload.block_bytes, &rows);
     }

@@ -83,13 +83,8 @@ fn drain(
         chunkserver_config: config,
         ..Shape::default()
     })?;
-    cluster.create_volume("bench", &span.to_string())?;
-    let export = cluster.export("bench", false)?;
-    fio::fill(
-        &export.uri(),
-        &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
-        span,
-    )?;
+    let export = cluster.serve("bench", &span.to_string())?;
+    fio::prefill(&export.uri(), span)?;
 
     let old =
         cluster.status()?.server(0).context("the first chunkserver is not listed")?.id.to_string();

@@ -23,13 +23,8 @@ struct Side {
 
 impl Side {
     fn filled(cluster: Cluster, span: u64) -> anyhow::Result<Self> {
-        cluster.create_volume("bench", &span.to_string())?;
-        let export = cluster.export("bench", false)?;
-        fio::fill(
-            &export.uri(),
-            &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
-            span,
-        )?;
+        let export = cluster.serve("bench", &span.to_string())?;
+        fio::prefill(&export.uri(), span)?;
         Ok(Self { export, cluster })
     }
 

@@ -8,7 +8,7 @@ use anyhow::Context;
 use spline_harness::nbd::Connection;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::VirtioDisk;
-use spline_harness::{Cluster, Export, Rig, Shape, VhostExport};
+use spline_harness::{Export, Rig, VhostExport};
 use std::time::Duration;
 
 /// Size of each volume. On a cluster, a volume only uses space where it was written.
@@ -44,7 +44,7 @@ impl Engine {
     pub(crate) fn start(self) -> anyhow::Result<Rig> {
         match self {
             Self::File => Rig::file(),
-            Self::Cluster => Ok(Rig::Cluster(Box::new(Cluster::start_as(&Shape::default())?))),
+            Self::Cluster => Rig::cluster(),
         }
     }
 }

@@ -2,10 +2,9 @@
 //!
 //! Called by `main`. The client checks every block that it reads.
 
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
+use spline_fault::eventually;
+use spline_fault::workload::Workload;
 use spline_harness::cluster::Cluster;
-use spline_harness::wait::wait_until;
 
 use crate::report;
 
@@ -18,9 +17,8 @@ const PROGRESS: u64 = 3000;
 /// If a server does not start, a request fails, or data is wrong.
 pub fn table(kills: u32) -> anyhow::Result<String> {
     let mut cluster = Cluster::start()?;
-    cluster.create_volume("bench", "1G")?;
-    let export = cluster.export("bench", false)?;
-    let workload = Workload::start(&export.socket, "bench", History::new(BLOCKS), 1);
+    let export = cluster.serve("bench", "1G")?;
+    let workload = Workload::start(&export, 1);
 
     let mut stalls = Vec::new();
     for _ in 0..kills {
@@ -41,10 +39,10 @@ pub fn table(kills: u32) -> anyhow::Result<String> {
         stalls.push(workload.longest_wait().as_secs_f64());
         cluster.chunkservers[leader].start()?;
         // It must have caught up, because the next majority needs it.
-        wait_until("the chunkserver to be back", RECOVERY_LIMIT, || {
+        eventually("the chunkserver to be back", || {
             let applied = cluster.metric(leader, "spline_raft_applied_total")?
                 - cluster.metric(leader, "spline_raft_replayed_total")?;
-            Ok((applied > 5.0 * PROGRESS as f64).then_some(()))
+            Ok(applied > 5.0 * PROGRESS as f64)
         })?;
     }
     workload.finish()?;

@@ -79,18 +79,12 @@ pub fn fill(uri: &str, workload: &Workload, span_bytes: u64) -> anyhow::Result<(
     figures_of(&mut command(uri, workload, span_bytes), workload).map(drop)
 }
 
-/// Runs `workload` on an image of Ceph, with librbd in fio.
+/// As [`fill`], with writes of 1 MiB at depth 8.
 ///
 /// # Errors
 /// As [`run`].
-pub fn run_on_image(
-    config: &str,
-    image: &str,
-    workload: &Workload,
-    span_bytes: u64,
-    seconds: u32,
-) -> anyhow::Result<Measurement> {
-    run_on_image_for(config, image, workload, span_bytes, Length::Seconds(seconds))
+pub fn prefill(uri: &str, span_bytes: u64) -> anyhow::Result<()> {
+    fill(uri, &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 }, span_bytes)
 }
 
 /// Writes the first `span_bytes` of an image once.
@@ -146,7 +140,7 @@ impl Length {
     }
 }
 
-/// As [`run_on_image`], for any length.
+/// Runs `workload` on an image of Ceph, with librbd in fio.
 pub(crate) fn run_on_image_for(
     config: &str,
     image: &str,
@@ -239,7 +233,7 @@ pub fn answers(
     answers_of(command(uri, workload, span_bytes), seconds)
 }
 
-/// Like [`run_on_image`], but returns each request.
+/// Like `run_on_image_for`, but returns each request.
 ///
 /// # Errors
 /// As [`run`].

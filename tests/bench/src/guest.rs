@@ -92,9 +92,7 @@ pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
     disk.fill(0, &data)?;
     for at in 0..bytes.div_ceil(BLOCK as u64) {
         disk.write(0, at * BLOCK as u64, &slot, 0);
-        let mut answers = Vec::new();
-        disk.reap(0, 1, PATIENCE, &mut answers)?;
-        ensure!(answers == [Answer { tag: 0, result: 0 }], "{answers:?}");
+        wait_for_success(&mut disk)?;
     }
     Ok(())
 }
@@ -108,9 +106,7 @@ pub fn first_read_us(socket: &Path) -> anyhow::Result<f64> {
     let mut disk = VirtioDisk::open(socket, options(4096))?;
     let slot = disk.buffer(0, &[4096])?;
     disk.read(0, 0, &slot, 0);
-    let mut answers = Vec::new();
-    disk.reap(0, 1, PATIENCE, &mut answers)?;
-    ensure!(answers == [Answer { tag: 0, result: 0 }], "{answers:?}");
+    wait_for_success(&mut disk)?;
     Ok(begun.elapsed().as_secs_f64() * 1e6)
 }
 
@@ -124,6 +120,14 @@ pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
     disk.read(0, 0, &slot, 0);
     disk.reap(0, 1, PATIENCE, &mut Vec::new())?;
     Ok(disk)
+}
+
+/// Waits for the answer to the only request, whose tag is 0.
+fn wait_for_success(disk: &mut VirtioDisk) -> anyhow::Result<()> {
+    let mut answers = Vec::new();
+    disk.reap(0, 1, PATIENCE, &mut answers)?;
+    ensure!(answers == [Answer { tag: 0, result: 0 }], "{answers:?}");
+    Ok(())
 }
 
 /// What one guest has measured.

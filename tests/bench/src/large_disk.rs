@@ -20,7 +20,7 @@ use spline_chunkserver::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use spline_chunkserver::store::slabs::SPARSE_MARK;
 use spline_chunkserver::store::slot_io::Page;
 use spline_harness::cluster::START_LIMIT;
-use spline_harness::nbd::{self, Connection};
+use spline_harness::nbd::Connection;
 use spline_harness::small_disk::SmallDisk;
 use spline_harness::{Export, Process, binaries, metrics, ports, tool, wait_until};
 use spline_types::{ChunkId, ChunkIndex, CopysetId, Level, VolumeId};
@@ -228,9 +228,9 @@ impl Fixture {
         let made = || self.metric("checkpoint_seconds_count");
         let (before, seconds) = (made()?, self.metric("checkpoint_seconds_sum")?);
         for part in 0..16 {
-            client.succeed(nbd::Kind::Write, part * SLOT_BYTES, 4096, &[7; 4096])?;
+            client.write(part * SLOT_BYTES, &[7; 4096])?;
         }
-        client.succeed(nbd::Kind::Write, MIB.into(), MIB, &vec![7; MIB as usize])?;
+        client.write(MIB.into(), &vec![7; MIB as usize])?;
         let bytes = self.told("io", "write_bytes:")?;
         wait_until("a checkpoint", START_LIMIT, || Ok((made()? > before).then_some(())))?;
         Ok((

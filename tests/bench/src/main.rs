@@ -256,7 +256,6 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "nbd-tls" => nbd_tls::section(rounds),
         "ceph" => {
             let workloads = WORKLOADS.iter().filter(|it| it.name.contains(workload)).cloned();
-            let run = ceph::Run { rounds: run.rounds, seconds, span };
             ceph::section(&Vec::from_iter(workloads), &run)
         }
         "upgrade" => upgrade::table(args.volumes, args.upgrades, workload),
@@ -318,8 +317,7 @@ fn pids_of(rig: &Rig, export: &Export) -> anyhow::Result<Vec<u32>> {
 /// single one.
 fn cluster(args: &Args) -> anyhow::Result<String> {
     let cluster = Cluster::start()?;
-    cluster.create_volume("bench", &args.span.to_string())?;
-    let export = cluster.export("bench", false)?;
+    let export = cluster.serve("bench", &args.span.to_string())?;
     let mut pids = pid_of(&export)?;
     pids.extend(
         cluster
@@ -398,10 +396,9 @@ fn vhost_on_a_file(args: &Args) -> anyhow::Result<String> {
 
 /// Writes to every target once, so that reads find data.
 fn fill(args: &Args, targets: &[Target]) -> anyhow::Result<()> {
-    let fill = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 };
     let mut targets = targets.iter().filter(|target| !target.is_vhost);
     targets.try_for_each(|target| {
-        fio::fill(&target.uri, &fill, args.span).with_context(|| format!("filling {}", target.name))
+        fio::prefill(&target.uri, args.span).with_context(|| format!("filling {}", target.name))
     })
 }
 

@@ -6,8 +6,7 @@
 use crate::cpu;
 use crate::opener::Opener;
 use crate::report::{median, percentile};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, Workload};
+use spline_fault::workload::Workload;
 use spline_harness::{Cluster, Process, Shape};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -36,7 +35,7 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
     cluster.create_volume("bench", "1G")?;
     cluster.create_volume("opened", "64T")?;
     let export = cluster.export("bench", false)?;
-    let workload = Workload::start_with(DEPTH, &export.socket, "bench", History::new(BLOCKS), 1);
+    let workload = Workload::shallow(DEPTH, &export, 1);
     workload.wait_for_progress(1000)?;
 
     let mut opener = Opener::new(
@@ -93,8 +92,7 @@ pub fn failover(kills: u32) -> anyhow::Result<String> {
 /// If a server does not start or ends.
 pub fn idle(watched: Duration) -> anyhow::Result<String> {
     let mut cluster = start(Some(100))?;
-    cluster.create_volume("bench", "1G")?;
-    let export = cluster.export("bench", false)?;
+    let export = cluster.serve("bench", "1G")?;
 
     let mut groups: Vec<(&str, Vec<u32>)> = vec![
         (

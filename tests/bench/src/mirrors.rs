@@ -38,7 +38,7 @@ impl Site {
     }
 
     fn run(&self, line: &str) -> Result<()> {
-        self.cluster.spline(&Vec::from_iter(line.split(' '))).map(drop)
+        self.cluster.run(line).map(drop)
     }
 }
 
@@ -58,8 +58,7 @@ pub fn section(run: &Run) -> Result<String> {
     line.set_rate(LINE_BYTES);
     a.cluster.add_site("b", (&b.cluster, &b.worker), &line)?;
     b.cluster.add_site("a", (&a.cluster, &a.worker), &line)?;
-    a.cluster.create_volume("disk", &VOLUME_BYTES.to_string())?;
-    let mut export = a.cluster.export("disk", false)?;
+    let mut export = a.cluster.serve("disk", &VOLUME_BYTES.to_string())?;
     random_writes(&export, &["--rw=write", "--bs=1M"])?;
 
     let mut bench = Bench { a, b, line, rows: Vec::new() };
@@ -142,8 +141,7 @@ impl Bench {
 
     /// Takes turns with a volume that has no mirror.
     fn cost(&mut self, mirrored: &Export, rounds: usize) -> Result<()> {
-        self.a.cluster.create_volume("plain", &VOLUME_BYTES.to_string())?;
-        let plain = self.a.cluster.export("plain", false)?;
+        let plain = self.a.cluster.serve("plain", &VOLUME_BYTES.to_string())?;
         random_writes(&plain, &["--rw=write", "--bs=1M"])?;
 
         let measure = |workload: &Workload| {

@@ -1,7 +1,7 @@
 //! `spline volume move`: its speed beside nbdcopy between the same two kinds of volumes, and what
 //! it costs a client that writes at random.
 
-use crate::fio::{self, Workload};
+use crate::fio;
 use crate::load;
 use crate::replicated::{Run, SMALL_WRITES};
 use crate::report::median;
@@ -40,8 +40,7 @@ impl Testbed {
     fn round(&mut self, from: &str, to: &str) -> anyhow::Result<[f64; 7]> {
         let Run { span, seconds, .. } = self.run;
         let mut source = self.exported(from)?;
-        let fill = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 };
-        fio::fill(&source.uri(), &fill, span)?;
+        fio::prefill(&source.uri(), span)?;
         let speed = |begun: Instant| (span >> 20) as f64 / begun.elapsed().as_secs_f64();
 
         let (mut copy, begun) = (self.exported(to)?, Instant::now());

@@ -56,11 +56,7 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
     let keys = server.add("bench", &["--write", "*"])?;
     server.start(&[])?;
     let export = server.serve(rig, "disk", SPAN, &format!("listen_tcp = \"{}\"", free[0]))?;
-    fio::fill(
-        &export.uri(),
-        &Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 },
-        SPAN,
-    )?;
+    fio::prefill(&export.uri(), SPAN)?;
 
     let nbdkit = export
         .volume
@@ -88,18 +84,14 @@ fn table(rig: &Rig, rounds: u32) -> anyhow::Result<String> {
     for workload in WORKLOADS.iter().filter(|workload| workload.depth > 1) {
         let mut rows: Vec<_> =
             ways.iter().map(|way| (way.name.to_owned(), Series::default())).collect();
-        for round in 0..rounds as usize {
-            for step in 0..ways.len() {
-                // Each round starts with another one, so that none always runs first or last.
-                let at = (round + step) % ways.len();
-                let (way, client) = (&ways[at], Client::connect(ways[at].address)?);
-                let (figures, cpu) = if way.has_tls {
-                    run(client.start_tls(&keys)?.go(&export.volume)?, way, workload, TIME / rounds)?
-                } else {
-                    run(client.go(&export.volume)?, way, workload, TIME / rounds)?
-                };
-                rows[at].1.push(figures, cpu);
-            }
+        for at in report::turns(rounds as usize, ways.len()) {
+            let (way, client) = (&ways[at], Client::connect(ways[at].address)?);
+            let (figures, cpu) = if way.has_tls {
+                run(client.start_tls(&keys)?.go(&export.volume)?, way, workload, TIME / rounds)?
+            } else {
+                run(client.go(&export.volume)?, way, workload, TIME / rounds)?
+            };
+            rows[at].1.push(figures, cpu);
         }
         text += &report::rows(workload.name, "load generator", workload.block_bytes, &rows);
     }

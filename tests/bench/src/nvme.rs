@@ -38,10 +38,8 @@ pub fn section(wanted: &str, run: &Run) -> anyhow::Result<String> {
     let shape = Shape { copysets: Some(COPYSETS), ..Shape::default() };
     let cluster = Cluster::start_as(&shape)?.upgraded()?;
     let filled = |volume| -> anyhow::Result<Export> {
-        cluster.create_volume(volume, &run.span.to_string())?;
-        let mut export = cluster.export(volume, false)?;
-        let fill = Workload { name: "fill", rw: "write", block_bytes: 1 << 20, depth: 8 };
-        fio::fill(&export.uri(), &fill, run.span)?;
+        let mut export = cluster.serve(volume, &run.span.to_string())?;
+        fio::prefill(&export.uri(), run.span)?;
         grow_logs(&export, run.span)?;
         export.nebd.terminate(START_LIMIT)?;
         Ok(export)

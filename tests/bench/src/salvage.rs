@@ -4,9 +4,8 @@
 
 use crate::report;
 use anyhow::ensure;
-use spline_fault::history::History;
 use spline_fault::operator::{insist, list};
-use spline_fault::workload::{BLOCKS, Workload};
+use spline_fault::workload::Workload;
 use spline_harness::{Cluster, Shape};
 use std::time::Instant;
 
@@ -45,15 +44,8 @@ fn once() -> anyhow::Result<f64> {
     let (mut exports, mut guests) = (Vec::new(), Vec::new());
     for number in 0..GUESTS {
         let name = format!("guest{number}");
-        cluster.create_volume(&name, "1G")?;
-        let export = cluster.export(&name, false)?;
-        guests.push(Workload::start_with(
-            DEPTH,
-            &export.socket,
-            &name,
-            History::new(BLOCKS),
-            number,
-        ));
+        let export = cluster.serve(&name, "1G")?;
+        guests.push(Workload::shallow(DEPTH, &export, number));
         exports.push(export);
     }
 

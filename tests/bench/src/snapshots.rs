@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Shape, VhostExport, tool};
+use spline_harness::{Cluster, Shape, tool};
 use std::time::{Duration, Instant};
 
 /// Bytes that all guests write to together. Within a second each part is copied, so the next second
@@ -56,12 +56,7 @@ pub fn cuts(rounds: u32) -> anyhow::Result<String> {
         let mut guests = Vec::new();
         for name in (0..volumes).map(|number| format!("disk{number}of{volumes}")) {
             cluster.create_volume(&name, &SPAN.to_string())?;
-            let export = VhostExport::start(
-                cluster.dir(),
-                &cluster.gateway_socket(),
-                &name,
-                DeviceOptions::default(),
-            )?;
+            let export = cluster.export_to_guest(&name, DeviceOptions::default())?;
             guests.push((
                 ProbeGuest::start(&export.socket, SPAN / volumes, Pattern::Write { depth: 32 })?,
                 export,
@@ -110,8 +105,7 @@ pub fn backups() -> anyhow::Result<String> {
     let worker = cluster.start_worker("")?;
     let pids = Vec::from_iter(worker.id());
     cluster.add_store("store")?;
-    cluster.create_volume("bench", &(SEGMENTS * GIB).to_string())?;
-    let export = cluster.export("bench", false)?;
+    let export = cluster.serve("bench", &(SEGMENTS * GIB).to_string())?;
     let mut client = Connection::open(&export.socket, "bench", START_LIMIT)?;
     let mut random = StdRng::seed_from_u64(0x5eed);
 
@@ -168,8 +162,7 @@ pub fn diffs() -> anyhow::Result<String> {
     const FILLED: u32 = 1 << 20;
 
     let cluster = start()?;
-    cluster.create_volume("bench", &SIZE.to_string())?;
-    let export = cluster.export("bench", false)?;
+    let export = cluster.serve("bench", &SIZE.to_string())?;
     let mut client = Connection::open(&export.socket, "bench", START_LIMIT)?;
     let mut random = StdRng::seed_from_u64(0x5eed);
     let places =

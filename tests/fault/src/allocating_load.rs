@@ -2,14 +2,14 @@
 //! In between it reads and writes older segments, also chunks of them that were never written. If a
 //! segment is allocated twice, or forgotten, a block shows an old version.
 
-use crate::block;
 use crate::history::History;
-use crate::workload::RECOVERY_LIMIT;
+use crate::wait::join;
+use crate::{block, eventually};
 use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Export, wait_until};
+use spline_harness::Export;
+use spline_harness::nbd::Connection;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -67,8 +67,8 @@ impl AllocatingLoad {
     pub fn wait_for_allocation(&self) -> anyhow::Result<()> {
         let wanted = self.segments() + 2;
         (0..2).try_for_each(|_| self.hurry.send(())).context("workload ended")?;
-        wait_until("a segment to be allocated", RECOVERY_LIMIT, || {
-            Ok((self.segments() >= wanted || self.thread.is_finished()).then_some(()))
+        eventually("a segment to be allocated", || {
+            Ok(self.segments() >= wanted || self.thread.is_finished())
         })?;
         ensure!(!self.thread.is_finished(), "workload ended: segments={}", self.segments());
         Ok(())
@@ -80,10 +80,7 @@ impl AllocatingLoad {
     /// The defect that the workload has found.
     pub fn finish(self) -> anyhow::Result<AllocatedBlocks> {
         drop(self.hurry);
-        wait_until("the last allocation", RECOVERY_LIMIT, || {
-            Ok(self.thread.is_finished().then_some(()))
-        })?;
-        self.thread.join().map_err(|_| anyhow!("workload panicked"))?
+        join("the last allocation", self.thread)
     }
 }
 
@@ -129,13 +126,13 @@ impl AllocatedBlocks {
 
     fn write(&mut self, client: &mut Connection, number: usize) -> anyhow::Result<()> {
         let data = block::fill(number as u64, self.history.begin_write(number));
-        client.succeed(Kind::Write, offset(number), block::BYTES as u32, &data)?;
+        client.write(offset(number), &data)?;
         self.history.acknowledged(number);
         Ok(())
     }
 
     fn read(&mut self, client: &mut Connection, number: usize) -> anyhow::Result<()> {
-        let data = client.succeed(Kind::Read, offset(number), block::BYTES as u32, &[])?;
+        let data = client.read(offset(number), block::BYTES as u32)?;
         let checked = block::read(number as u64, &data)
             .and_then(|version| self.history.read(number, version));
         checked.map_err(|error| anyhow!("{error} segment={}", number / BLOCKS))

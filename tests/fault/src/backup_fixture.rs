@@ -1,11 +1,10 @@
 //! A cluster with a worker and a directory store, and volumes whose content is known.
 
-use crate::volume_io;
-use crate::workload::RECOVERY_LIMIT;
+use crate::{retry, volume_io};
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Cluster, Process, wait_until};
+use spline_harness::nbd::Connection;
+use spline_harness::{Cluster, Process};
 use std::path::{Path, PathBuf};
 
 /// Bytes in a MiB.
@@ -65,13 +64,13 @@ impl BackupFixture {
 
     /// Pins and cancelled backups are cleaned up in the background, so one sweep may be too early.
     pub fn sweep_until_empty(&self) -> anyhow::Result<()> {
-        wait_until("only marks of deletion to be left", RECOVERY_LIMIT, || {
+        retry("only marks of deletion to be left", || {
             self.run("backup sweep")?;
             let left =
                 ["/d/", "/s/", "/b/", "/p/"].map(|folder| objects(&self.store, folder)).into_iter();
             let left = left.collect::<Result<Vec<_>, _>>()?.concat();
             ensure!(left.is_empty(), "{left:?}");
-            Ok(Some(()))
+            Ok(())
         })
     }
 }
@@ -136,12 +135,12 @@ impl Model {
     ) -> anyhow::Result<()> {
         let part = &mut self.0[at..at + length];
         rand::fill(part);
-        client.succeed(Kind::Write, at as u64, length as u32, part).map(drop)
+        client.write(at as u64, part)
     }
 
     /// Reads a range, which must have this content.
     pub fn check(&self, client: &mut Connection, at: usize, length: usize) -> anyhow::Result<()> {
-        let read = client.succeed(Kind::Read, at as u64, length as u32, &[])?;
+        let read = client.read(at as u64, length as u32)?;
         ensure!(read == self.0[at..at + length], "other data: offset={at} length={length}");
         Ok(())
     }

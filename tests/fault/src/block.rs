@@ -1,6 +1,6 @@
 //! Blocks whose content names the block and the write that made it, in every word.
 
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::{Connection, Kind, Sender};
 
 /// Bytes of a block.
 pub const BYTES: usize = 4096;
@@ -47,7 +47,7 @@ pub fn read(block: u64, bytes: &[u8]) -> Result<u64, String> {
 /// # Errors
 /// If the request fails.
 pub fn store(client: &mut Connection, block: u64, version: u64) -> anyhow::Result<()> {
-    client.succeed(Kind::Write, block * BYTES as u64, BYTES as u32, &fill(block, version)).map(drop)
+    client.write(block * BYTES as u64, &fill(block, version))
 }
 
 /// The version that a block of such a volume has.
@@ -55,8 +55,16 @@ pub fn store(client: &mut Connection, block: u64, version: u64) -> anyhow::Resul
 /// # Errors
 /// If the request fails, and as [`read`].
 pub fn load(client: &mut Connection, block: u64) -> anyhow::Result<u64> {
-    let bytes = client.succeed(Kind::Read, block * BYTES as u64, BYTES as u32, &[])?;
+    let bytes = client.read(block * BYTES as u64, BYTES as u32)?;
     read(block, &bytes).map_err(anyhow::Error::msg)
+}
+
+/// Sends the write of [`store`] without waiting for its answer. The cookie is the block's number.
+///
+/// # Errors
+/// If the connection has ended.
+pub fn send(sender: &mut Sender, block: u64, version: u64) -> anyhow::Result<()> {
+    sender.send(Kind::Write, block, block * BYTES as u64, BYTES as u32, &fill(block, version))
 }
 
 fn mix(block: u64, version: u64, word: u64) -> u64 {

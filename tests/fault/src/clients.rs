@@ -2,10 +2,10 @@
 //! chunkservers, the other keeps allocating. Neither may get an error or lose its connection.
 
 use crate::allocating_load::{self, AllocatedBlocks, AllocatingLoad};
-use crate::history::History;
-use crate::workload::{self, BLOCKS, RECOVERY_LIMIT, Workload};
+use crate::retry;
+use crate::workload::{self, RECOVERY_LIMIT, Workload};
 use anyhow::Context;
-use spline_harness::{Cluster, Export, wait_until};
+use spline_harness::{Cluster, Export};
 
 /// Requests in flight: few, so that a dozen servers get their time on two processors.
 const DEPTH: usize = 4;
@@ -27,23 +27,13 @@ impl Clients {
     /// # Errors
     /// If they are not served.
     pub fn start(cluster: &Cluster, seed: u64) -> anyhow::Result<Self> {
-        let serve = |kind: &str, bytes: u64| {
-            let name = format!("{kind}-{seed}");
-            cluster.create_volume(&name, &bytes.to_string())?;
-            cluster.export(&name, false)
-        };
+        let serve =
+            |kind: &str, bytes: u64| cluster.serve(&format!("{kind}-{seed}"), &bytes.to_string());
         let exports = [
             serve("steady", workload::EXPORT_BYTES)?,
             serve("spread", allocating_load::EXPORT_BYTES)?,
         ];
-        let steady = Workload::start_with(
-            DEPTH,
-            &exports[0].socket,
-            &exports[0].volume,
-            History::new(BLOCKS),
-            seed,
-        )
-        .paced();
+        let steady = Workload::shallow(DEPTH, &exports[0], seed).paced();
         let clients = Self { steady, spread: AllocatingLoad::start(&exports[1], seed)?, exports };
         clients.go_on()?;
         Ok(clients)
@@ -60,8 +50,8 @@ impl Clients {
     /// If one has no session.
     pub fn epochs(&self, cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
         let epoch = |export: &Export| {
-            let info = wait_until("a metadata server to answer", RECOVERY_LIMIT, || {
-                cluster.spline(&["volume", "info", &export.volume]).map(Some)
+            let info = retry("a metadata server to answer", || {
+                cluster.spline(&["volume", "info", &export.volume])
             })?;
             info["session"]["epoch"].as_u64().with_context(|| format!("no session: {info}"))
         };

@@ -2,10 +2,9 @@
 //!
 //! Called by tests of damage. The blocks are those of [`crate::block`].
 
-use crate::block;
-use crate::workload::RECOVERY_LIMIT;
+use crate::{block, retry};
 use anyhow::{Context, ensure};
-use spline_harness::{Cluster, wait_until};
+use spline_harness::Cluster;
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::FileExt;
@@ -84,9 +83,7 @@ pub fn check_all_sound(cluster: &mut Cluster) -> anyhow::Result<()> {
 pub fn check_sound_except(cluster: &mut Cluster, rotten: Option<usize>) -> anyhow::Result<()> {
     cluster.wait_until_led()?;
     // A replica that is still catching up can not be compared yet.
-    wait_until("a check of all disks", RECOVERY_LIMIT, || {
-        cluster.spline(&["cluster", "scrub"]).map(Some)
-    })?;
+    retry("a check of all disks", || cluster.spline(&["cluster", "scrub"]))?;
     for (at, server) in cluster.chunkservers.iter().enumerate() {
         let log = server.log()?;
         let mut may_have_damage = Some(at) == rotten;

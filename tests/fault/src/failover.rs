@@ -1,6 +1,7 @@
 //! Makes one replica serve all reads, so that a test sees the data of that replica.
 
 use crate::history::History;
+use crate::retry;
 use crate::workload::{RECOVERY_LIMIT, Workload};
 use anyhow::ensure;
 use spline_harness::cluster::Server;
@@ -34,7 +35,7 @@ pub fn replace_disk(cluster: &mut Cluster, number: usize, before: u64) -> anyhow
 /// # Errors
 /// If that takes too long.
 pub fn wait_until_refilled(cluster: &Cluster, number: usize, before: u64) -> anyhow::Result<()> {
-    wait_until("every copyset to be refilled", RECOVERY_LIMIT, || {
+    retry("every copyset to be refilled", || {
         let status = cluster.status()?;
         let now = status.server(number).map_or(0, |server| server.id);
         let refilled = |members: &Vec<u64>| members.contains(&now) && !members.contains(&before);
@@ -43,7 +44,7 @@ pub fn wait_until_refilled(cluster: &Cluster, number: usize, before: u64) -> any
             "id={now} {:?}",
             status.members
         );
-        Ok(Some(()))
+        Ok(())
     })
 }
 
@@ -63,12 +64,12 @@ pub fn lead_alone(
     let others: Vec<usize> =
         (0..cluster.chunkservers.len()).filter(|other| *other != number).collect();
     cluster.chunkservers[others[0]].kill9()?;
-    let workload = Workload::start(&export.socket, &export.volume, history, 77);
+    let workload = Workload::resume(export, history, 77);
     workload.wait_for_progress(PROGRESS)?;
     let history = workload.finish()?;
     cluster.chunkservers[others[1]].kill9()?;
     cluster.chunkservers[others[0]].start()?;
-    wait_until("one server to lead everything", RECOVERY_LIMIT, || {
+    retry("one server to lead everything", || {
         let status = cluster.status()?;
         let id = status.server(number).map(|server: &Server| server.id);
         ensure!(
@@ -76,7 +77,7 @@ pub fn lead_alone(
             "wanted={id:?} {:?}",
             status.leaders
         );
-        Ok(Some(()))
+        Ok(())
     })?;
     Ok((history, others[1]))
 }

@@ -1,13 +1,13 @@
 //! The client of a mount in this process, for which the caller plays the kernel. It needs no root,
 //! and one thread can have many calls under way.
 
+use crate::eventually;
 use crate::workload::RECOVERY_LIMIT;
 use anyhow::{Context as _, anyhow, bail};
 use spline_fileclient::{
     Call, Caller, Event, HandleId, Invalidation, Kernel, Locator, MEMORY_BYTES, Reply, Settings,
 };
 use spline_files::{Create, Errno, FileType, IfExists, Ino, Link, Mode, Name, User};
-use spline_harness::wait_until;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
@@ -98,7 +98,7 @@ impl FileClient {
     pub fn unmount(self) -> anyhow::Result<()> {
         let Self { events, thread, .. } = self;
         drop(events);
-        wait_until("the client to end", RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
+        eventually("the client to end", || Ok(thread.is_finished()))?;
         thread.join().ok().context("the client has panicked")?
     }
 }

@@ -4,15 +4,14 @@
 //! Its blocks lie on both sides of the border between two chunks. So some requests are split, and
 //! neighbouring lanes change one chunk at the same time.
 
-use crate::block;
 use crate::free_space::FreeSpace;
 use crate::history::History;
-use crate::workload::RECOVERY_LIMIT;
+use crate::{block, eventually};
 use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use spline_harness::Export;
 use spline_harness::nbd::{Connection, Kind, errno};
-use spline_harness::{Export, wait_until};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -91,9 +90,7 @@ impl LargeLoad {
         let answered = || self.shared.answered.load(Ordering::Acquire);
         let has_ended = || self.threads.iter().any(JoinHandle::is_finished);
         let wanted = answered() + count;
-        wait_until("large requests to be answered", RECOVERY_LIMIT, || {
-            Ok((answered() >= wanted || has_ended()).then_some(()))
-        })?;
+        eventually("large requests to be answered", || Ok(answered() >= wanted || has_ended()))?;
         ensure!(!has_ended(), "workload ended: answered={}", answered());
         Ok(())
     }
@@ -104,8 +101,8 @@ impl LargeLoad {
     /// The defect that the workload has found.
     pub fn finish(self) -> anyhow::Result<Vec<Lane>> {
         self.shared.stop.store(true, Ordering::Release);
-        wait_until("the last large requests to be answered", RECOVERY_LIMIT, || {
-            Ok(self.threads.iter().all(JoinHandle::is_finished).then_some(()))
+        eventually("the last large requests to be answered", || {
+            Ok(self.threads.iter().all(JoinHandle::is_finished))
         })?;
         self.threads
             .into_iter()
@@ -163,7 +160,7 @@ impl Lane {
 
     fn read(&mut self, client: &mut Connection, blocks: Range<usize>) -> anyhow::Result<()> {
         let (offset, length) = self.range_of(&blocks);
-        let data = client.succeed(Kind::Read, offset, length, &[])?;
+        let data = client.read(offset, length)?;
         for (number, bytes) in blocks.zip(data.chunks_exact(block::BYTES)) {
             let version =
                 block::read(self.first + number as u64, bytes).map_err(anyhow::Error::msg)?;

@@ -14,7 +14,7 @@
 //! change), [`operator`] (drains and maintains). [`timeline`] (when a volume had which content) →
 //! [`stamp_load`] (clients of volumes with snapshots). [`tls_cluster`] (a cluster with TLS).
 //! [`grey`] (disks, links and hosts that hang or crawl). [`file_client`] (a mount without FUSE) →
-//! [`shared_file`].
+//! [`shared_file`]. [`wait`] (for as long as a recovery may take).
 //!
 //! What tests of several programs start with: [`volume_io`] → [`backup_fixture`]; [`shell`],
 //! [`move_fixture`], [`nvme_fixture`] and [`nbds_fixture`].
@@ -48,4 +48,7 @@ pub mod stamp_load;
 pub mod timeline;
 pub mod tls_cluster;
 pub mod volume_io;
+pub mod wait;
 pub mod workload;
+
+pub use wait::{eventually, retry};

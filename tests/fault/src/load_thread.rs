@@ -1,12 +1,12 @@
 //! A test must watch and stop a workload, whichever protocol it speaks. So each runs on a thread
 //! that owns the history, and shares a few counters and flags with the test.
 
+use crate::eventually;
 use crate::free_space::FreeSpace;
 use crate::history::History;
 use crate::ownership::Ownership;
 use anyhow::{bail, ensure};
 use spline_harness::rounds::rounds;
-use spline_harness::wait_until;
 use spline_types::lock::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -103,9 +103,7 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     /// If a later request is served, or another defect was found.
     pub fn end_of_ownership(self) -> anyhow::Result<History> {
         self.control.ownership.end(Instant::now());
-        wait_until("the session to be over", RECOVERY_LIMIT, || {
-            Ok(self.thread.is_finished().then_some(()))
-        })?;
+        eventually("the session to be over", || Ok(self.thread.is_finished()))?;
         self.join()
     }
 
@@ -120,14 +118,10 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     /// If they take too long, or the workload has found a defect.
     pub fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
         let wanted = self.answered() + count;
-        wait_until(
-            &format!("requests of the {} to be answered", self.name),
-            RECOVERY_LIMIT,
-            || {
-                self.control.hurry();
-                Ok((self.answered() >= wanted || self.thread.is_finished()).then_some(()))
-            },
-        )?;
+        eventually(&format!("requests of the {} to be answered", self.name), || {
+            self.control.hurry();
+            Ok(self.answered() >= wanted || self.thread.is_finished())
+        })?;
         ensure!(self.answered() >= wanted, "workload ended: answered={}", self.answered());
         Ok(())
     }
@@ -144,6 +138,15 @@ impl<S: Default + Send + Sync + 'static> LoadThread<S> {
     pub fn finish(self) -> anyhow::Result<History> {
         self.stop();
         self.join()
+    }
+
+    /// Waits for `count` further answers, and finishes.
+    ///
+    /// # Errors
+    /// As [`Self::wait_for_progress`] and [`Self::finish`].
+    pub fn finish_after(self, count: u64) -> anyhow::Result<()> {
+        self.wait_for_progress(count)?;
+        self.finish().map(drop)
     }
 
     fn join(self) -> anyhow::Result<History> {

@@ -2,10 +2,11 @@
 
 use crate::history::History;
 use crate::operator::{ensure_refused, insist};
+use crate::retry;
 use crate::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_harness::{Cluster, Export, wait_until};
+use spline_harness::{Cluster, Export};
 
 /// Answers that count as progress.
 pub const ANSWERS: u64 = 200;
@@ -29,7 +30,7 @@ pub fn start() -> anyhow::Result<Cluster> {
 
 /// Starts a workload, and waits for its progress.
 pub fn loaded(export: &Export, history: History) -> anyhow::Result<Workload> {
-    let load = Workload::start(&export.socket, &export.volume, history, 1);
+    let load = Workload::resume(export, history, 1);
     load.wait_for_progress(ANSWERS).map(|()| load)
 }
 
@@ -42,9 +43,9 @@ pub fn filled(cluster: &Cluster) -> anyhow::Result<History> {
 
 /// Waits until the move of `db` copies data.
 pub fn until_copying(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("the copy", RECOVERY_LIMIT, || {
+    retry("the copy", || {
         let moving = cluster.spline(&["volume", "info", "db"])?["moving"].take();
         ensure!(moving["state"] == "copying", "{moving}");
-        Ok(Some(()))
+        Ok(())
     })
 }

@@ -1,9 +1,10 @@
 //! A cluster with the volume `vm` and a portal for NVMe/TCP.
 
+use crate::retry;
 use crate::workload::{EXPORT_BYTES, RECOVERY_LIMIT};
 use spline_harness::cluster::nvme::Portal;
 use spline_harness::nvme::Path;
-use spline_harness::{Cluster, Shape, wait_until};
+use spline_harness::{Cluster, Shape};
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
@@ -23,7 +24,7 @@ pub fn start(lease: &'static str) -> anyhow::Result<(Cluster, Portal)> {
 pub fn allow_other(cluster: &Cluster, path: &Path) -> anyhow::Result<Path> {
     cluster.spline(&["nvme", "allow", "vm", OTHER, "--from", "127.0.0.0/8"])?;
     let other = Path { host: OTHER.into(), ..path.clone() };
-    wait_until("the host to be allowed", RECOVERY_LIMIT, || other.connect().map(Some))?;
+    retry("the host to be allowed", || other.connect())?;
     Ok(other)
 }
 

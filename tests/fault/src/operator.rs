@@ -55,9 +55,7 @@ pub fn stop(process: &mut Process) -> anyhow::Result<()> {
 /// The warnings that it has instead.
 pub fn wait_for_warning(cluster: &Cluster, kind: &str) -> anyhow::Result<Value> {
     wait_calmly("a warning", RECOVERY_LIMIT, || {
-        // The exit status says whether guests can write.
-        let output = cluster.command(&["cluster", "status"])?.output()?;
-        let status: Value = serde_json::from_slice(&output.stdout)?;
+        let status = cluster.status_json()?;
         let found = list(&status["warnings"]).iter().find(|warning| warning["kind"] == kind);
         ensure!(found.is_some(), "kind={kind} warnings={}", status["warnings"]);
         Ok(found.cloned())

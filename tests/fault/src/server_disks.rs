@@ -5,11 +5,12 @@
 //! other disks.
 
 use crate::failover::{replace_disk, wait_until_refilled};
-use crate::workload::RECOVERY_LIMIT;
-use anyhow::{Context, anyhow, bail, ensure};
+use crate::retry;
+use crate::wait::join;
+use anyhow::{Context, bail, ensure};
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Cluster, Export, wait_until};
+use spline_harness::{Cluster, Export};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -145,7 +146,7 @@ impl ServerDisks {
     pub fn free(&self, cluster: &mut Cluster, export: &Export, offset: u64) -> anyhow::Result<()> {
         self.small.free()?;
         cluster.wait_until_led()?;
-        wait_until("there to be room again", RECOVERY_LIMIT, || {
+        retry("there to be room again", || {
             for number in 0..cluster.chunkservers.len() {
                 ensure!(
                     cluster.metric(number, "spline_wal_segments_ready")? > 0.0,
@@ -158,7 +159,7 @@ impl ServerDisks {
                 !servers.iter().any(|server| server.full && server.state == "up"),
                 "{servers:?}"
             );
-            Ok(Some(()))
+            Ok(())
         })?;
         // A chunkserver reports again only after it has taken in the answer to the report before.
         cluster.wait_for_heartbeats()?;
@@ -177,7 +178,5 @@ fn in_time(
     work: impl FnOnce(&mut Connection) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<()> {
     let mut client = export.connect()?;
-    let thread = std::thread::spawn(move || work(&mut client));
-    wait_until(what, RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
-    thread.join().map_err(|_| anyhow!("client panicked"))?
+    join(what, std::thread::spawn(move || work(&mut client)))
 }

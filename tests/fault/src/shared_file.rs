@@ -1,11 +1,10 @@
 //! The file that takes the place of a guest's disk in a file system, on a mount without FUSE.
 
 use crate::file_client::{FileClient, new_inode};
-use crate::workload::RECOVERY_LIMIT;
+use crate::retry;
 use anyhow::bail;
 use spline_fileclient::{Call, HandleId, Reply, WaitFor};
 use spline_files::{Create, FileType, IfExists, Ino, Query, Write};
-use spline_harness::wait_until;
 use std::net::SocketAddr;
 
 /// The open file `disk`, and its mount.
@@ -18,8 +17,7 @@ pub struct SharedFile {
 impl SharedFile {
     /// Mounts a file system, and opens or creates the file.
     pub fn mount(mds: SocketAddr, name: &str) -> anyhow::Result<Self> {
-        let mut client =
-            wait_until("a mount", RECOVERY_LIMIT, || FileClient::mount(mds, name).map(Some))?;
+        let mut client = retry("a mount", || FileClient::mount(mds, name))?;
         let file =
             Create { if_exists: IfExists::Open, ..new_inode(Ino::ROOT, "disk", FileType::Regular) };
         let ino = client.create(Call::CreateAndOpen(file))?;

@@ -1,10 +1,10 @@
 //! Lines and scripts of `spline`, as an operator types them.
 
 use crate::operator::list;
-use crate::workload::RECOVERY_LIMIT;
+use crate::retry;
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use spline_harness::{Cluster, Shape, binaries, tool, wait_until};
+use spline_harness::{Cluster, Shape, binaries, tool};
 use std::process::{Command, Output};
 
 /// Longest time for a command. Many would wait for the cluster without end.
@@ -53,7 +53,7 @@ impl Shell {
 
     /// Runs a line, and returns its output.
     pub fn json(&self, line: &str) -> anyhow::Result<Value> {
-        Ok(serde_json::from_str(&tool::run(&mut self.limited(line)?)?)?)
+        tool::json(&mut self.limited(line)?)
     }
 
     /// Runs a script with bash. Every command must succeed, also within a pipe.
@@ -74,10 +74,10 @@ impl Shell {
 
     /// Repeats a line until it succeeds with such an answer.
     pub fn until(&self, line: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-        wait_until(line, RECOVERY_LIMIT, || {
+        retry(line, || {
             let said = self.json(line)?;
             ensure!(holds(&said), "{said}");
-            Ok(Some(()))
+            Ok(())
         })
     }
 

@@ -5,9 +5,9 @@
 //! whole slot. Each sector or block ends in its own crc32c, as those of some file systems do. So
 //! all versions of a block have one checksum.
 
-use crate::block;
 use crate::timeline::Timeline;
 use crate::workload::RECOVERY_LIMIT;
+use crate::{block, eventually};
 use anyhow::{anyhow, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -92,7 +92,7 @@ pub fn read_each(export: &Export) -> anyhow::Result<Vec<Option<u64>>> {
 pub fn read_all(export: &Export) -> anyhow::Result<Vec<u64>> {
     let (mut client, mut stamps) = (export.connect()?, Vec::new());
     for first in (0..CELLS).step_by(CHUNK_CELLS) {
-        let used = client.succeed(Kind::Read, range_of(first).0, USED_BYTES, &[])?;
+        let used = client.read(range_of(first).0, USED_BYTES)?;
         for (cell, (offset, length)) in (first..).zip((0..CHUNK_CELLS).map(range_of)) {
             stamps.push(stamp_of(cell, &used[offset as usize..][..length as usize])?);
         }
@@ -223,9 +223,7 @@ impl StampLoad {
     /// The defect that a client has found.
     pub fn finish(&mut self) -> anyhow::Result<Timeline> {
         self.shared.stop.store(true, SeqCst);
-        wait_until("the last answers", RECOVERY_LIMIT, || {
-            Ok(self.lanes.iter().all(JoinHandle::is_finished).then_some(()))
-        })?;
+        eventually("the last answers", || Ok(self.lanes.iter().all(JoinHandle::is_finished)))?;
         self.lanes
             .drain(..)
             .try_for_each(|lane| lane.join().map_err(|_| anyhow!("a client panicked"))?)?;

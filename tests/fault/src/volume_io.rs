@@ -1,7 +1,6 @@
 //! Starts a cluster, and writes and reads its volumes over NBD.
 
 use crate::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Export, Shape};
 
 /// Bytes of one request.
@@ -23,7 +22,7 @@ pub fn write(cluster: &Cluster, volume: &str, offset: u64, data: &[u8]) -> anyho
     let export = cluster.export(volume, false)?;
     let mut client = export.connect()?;
     for (at, part) in (offset..).step_by(STEP).zip(data.chunks(STEP)) {
-        client.succeed(Kind::Write, at, part.len() as u32, part)?;
+        client.write(at, part)?;
     }
     client.close()?;
     close(cluster, export)
@@ -34,12 +33,7 @@ pub fn content(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<u8>> {
     let export = cluster.export(name, true)?;
     let (mut client, mut all) = (export.connect()?, Vec::new());
     for at in (0..client.size()).step_by(STEP) {
-        all.extend(client.succeed(
-            Kind::Read,
-            at,
-            (client.size() - at).min(STEP as u64) as u32,
-            &[],
-        )?);
+        all.extend(client.read(at, (client.size() - at).min(STEP as u64) as u32)?);
     }
     client.close()?;
     close(cluster, export)?;

@@ -5,14 +5,14 @@
 //! answers. If nebd itself is killed, the connection ends: the result of unanswered requests is
 //! unknown, and a new connection continues.
 
-use crate::block;
 use crate::history::History;
 use crate::in_flight::{InFlight, check_read};
 use crate::load_thread::LoadThread;
+use crate::{block, retry};
 use anyhow::ensure;
+use spline_harness::Export;
 use spline_harness::nbd::errno::{ENOSPC, ESHUTDOWN};
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
-use spline_harness::wait_until;
 use spline_types::lock::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,6 +25,8 @@ pub use crate::load_thread::RECOVERY_LIMIT;
 
 /// Requests in flight.
 pub const DEPTH: usize = 32;
+/// Answers that most tests wait for before and after each step.
+pub const PROGRESS: u64 = 100;
 
 /// How long a request waited for its answer, including reconnections. This is what a guest notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,18 +47,26 @@ pub struct NbdState {
     nebd_may_die: AtomicBool,
 }
 
-impl NbdState {}
-
 /// A running workload of an NBD client.
 pub type Workload = LoadThread<NbdState>;
 
 impl Workload {
     /// Starts with an export. `seed` determines the order of blocks.
-    pub fn start(socket: &Path, export: &str, history: History, seed: u64) -> Self {
-        Self::start_with(DEPTH, socket, export, history, seed)
+    pub fn start(export: &Export, seed: u64) -> Self {
+        Self::resume(export, History::new(BLOCKS), seed)
     }
 
-    /// Like [`Workload::start`], with this many requests in flight.
+    /// Like [`Workload::start`], on a volume that has been written to.
+    pub fn resume(export: &Export, history: History, seed: u64) -> Self {
+        Self::start_with(DEPTH, &export.socket, &export.volume, history, seed)
+    }
+
+    /// Like [`Workload::start`], with only `depth` requests in flight.
+    pub fn shallow(depth: usize, export: &Export, seed: u64) -> Self {
+        Self::start_with(depth, &export.socket, &export.volume, History::new(BLOCKS), seed)
+    }
+
+    /// Like [`Workload::resume`], at any socket and with this many requests in flight.
     pub fn start_with(
         depth: usize,
         socket: &Path,
@@ -100,7 +110,7 @@ impl Workload {
 pub fn verify(socket: &Path, export: &str, history: &mut History) -> anyhow::Result<()> {
     let mut connection = Connection::open(socket, export, RECOVERY_LIMIT)?;
     for number in 0..history.blocks() {
-        let bytes = connection.succeed(Kind::Read, offset(number), block::BYTES as u32, &[])?;
+        let bytes = connection.read(offset(number), block::BYTES as u32)?;
         check_read(history, number, &bytes)?;
     }
     connection.close()
@@ -143,9 +153,8 @@ impl Runner {
     }
 
     fn serve_connection(&mut self) -> anyhow::Result<End> {
-        let connection = wait_until("a connection", RECOVERY_LIMIT, || {
-            Connection::open(&self.socket, &self.export, RECOVERY_LIMIT).map(Some)
-        })?;
+        let connection =
+            retry("a connection", || Connection::open(&self.socket, &self.export, RECOVERY_LIMIT))?;
         ensure!(
             connection.size() >= EXPORT_BYTES,
             "export is too small: bytes={}",

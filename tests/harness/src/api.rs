@@ -2,7 +2,7 @@
 
 use crate::cluster::{START_LIMIT, configured};
 use crate::http::{self, Answer};
-use crate::{Process, ports, wait_until};
+use crate::{Process, ports};
 use anyhow::ensure;
 use serde_json::Value;
 use std::net::{SocketAddr, TcpStream};
@@ -29,10 +29,7 @@ impl Api {
         let mut process = configured(dir, &format!("api-{}", address.port()), "spline-api", &text)?;
 
         process.start()?;
-        wait_until("the API to listen", START_LIMIT, || {
-            process.assert_running()?;
-            Ok(Some(TcpStream::connect(address).map(drop)?))
-        })?;
+        process.wait_until_listening(START_LIMIT, || TcpStream::connect(address))?;
         Ok(Self { process, address })
     }
 

@@ -18,6 +18,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -103,6 +104,13 @@ pub struct Shape {
     pub command: Option<PathBuf>,
     /// Settings that this other build refuses. The configs lack them for the first start only.
     pub unknown_to_build: &'static [&'static str],
+}
+
+impl Shape {
+    /// A cluster of one chunkserver, whose copysets have one replica.
+    pub fn one_disk() -> Self {
+        Self { chunkservers: Some(1), mds_config: "replicas = 1\n", ..Self::default() }
+    }
 }
 
 impl Cluster {
@@ -373,10 +381,7 @@ impl Cluster {
             gateway(self.dir(), "gateway2", self.mds_address(), ports::free(1)?[0], "")?;
         process.start()?;
         let socket = self.dir().join("gateway2.sock");
-        wait_until("the second gateway to listen", START_LIMIT, || {
-            process.assert_running()?;
-            Ok(Some(std::os::unix::net::UnixStream::connect(&socket).map(drop)?))
-        })?;
+        process.wait_until_listening(START_LIMIT, || UnixStream::connect(&socket))?;
         Ok((process, socket))
     }
 
@@ -429,8 +434,7 @@ impl Cluster {
     /// # Errors
     /// The output, if it failed.
     pub fn spline(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let text = tool::run(&mut self.command(arguments)?)?;
-        serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
+        tool::json(&mut self.command(arguments)?)
     }
 
     /// The same for a line whose arguments are separated by single spaces.
@@ -478,10 +482,7 @@ impl Cluster {
     /// # Errors
     /// If the metadata server does not answer.
     pub fn status(&self) -> anyhow::Result<Status> {
-        // Its exit status depends on the condition of the cluster, so do not check it.
-        let output = self.command(&["cluster", "status"])?.output()?;
-        let value: Value = serde_json::from_slice(&output.stdout)
-            .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
+        let value = self.status_json()?;
         let servers = value["chunkservers"].as_array().context("chunkservers")?.iter();
         let copysets = value["copysets"].as_array().context("copysets")?.iter();
 
@@ -501,16 +502,21 @@ impl Cluster {
                 .collect(),
             leaders: copysets.clone().map(|copyset| copyset["leader"].as_u64()).collect(),
             members: copysets
-                .map(|copyset| {
-                    copyset["members"]
-                        .as_array()
-                        .into_iter()
-                        .flatten()
-                        .filter_map(Value::as_u64)
-                        .collect()
-                })
+                .map(|copyset| copyset["members"].as_array().into_iter().flatten())
+                .map(|ids| ids.filter_map(Value::as_u64).collect())
                 .collect(),
         })
+    }
+
+    /// All of that output.
+    ///
+    /// # Errors
+    /// If the metadata server does not answer.
+    pub fn status_json(&self) -> anyhow::Result<Value> {
+        // Its exit status depends on the condition of the cluster, so do not check it.
+        let output = self.command(&["cluster", "status"])?.output()?;
+        serde_json::from_slice(&output.stdout)
+            .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     fn number_of(&self, address: &str) -> Option<usize> {
@@ -581,9 +587,7 @@ impl Cluster {
     ) -> anyhow::Result<VhostExport> {
         let mut export = VhostExport::new(self.dir(), &self.gateway_socket(), volume, shown, None)?;
         self.build.iter().for_each(|build| export.nebd.install(build));
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        export.started()
     }
 
     /// Kills every process at once, then starts all again.
@@ -604,8 +608,7 @@ impl Cluster {
     pub fn logs(&self) -> String {
         let all =
             [&self.gateway, &self.mds].into_iter().chain(&self.more_mds).chain(&self.chunkservers);
-        all.map(|process| format!("---- {} ----\n{}\n", process.name(), process.log_tail()))
-            .collect()
+        all.map(Process::titled_log).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{Tool, binaries, tool, wait_until};
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -120,8 +120,7 @@ impl Dev {
     /// # Errors
     /// If it fails.
     pub fn spline(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let text = tool::run(self.command()?.args(arguments).arg("--json"))?;
-        Ok(serde_json::from_str(&text)?)
+        tool::json(self.command()?.args(arguments).arg("--json"))
     }
 
     /// Sends it a signal.
@@ -129,8 +128,7 @@ impl Dev {
     /// # Errors
     /// Those of the system.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.child.id())?).context("a process id")?;
-        Ok(kill_process(pid, signal)?)
+        crate::process::signal(self.child.id(), signal)
     }
 
     /// Returns its exit status if it has ended.

@@ -52,9 +52,7 @@ impl Export {
             export.nebd.install(build);
         }
 
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        export.started()
     }
 
     /// Like [`Export::start`], but takes the volume from the gateway that has it.
@@ -64,9 +62,7 @@ impl Export {
     pub fn start_by_force(dir: &Path, gateway: &Path, volume: &str) -> anyhow::Result<Self> {
         let mut export = Self::new(dir, "-forced", gateway, volume, false)?;
         export.nebd.add_arguments(&["--force"]);
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        export.started()
     }
 
     /// Like [`Export::start`], for the destination of a live migration.
@@ -76,9 +72,7 @@ impl Export {
     pub fn start_as_destination(dir: &Path, gateway: &Path, volume: &str) -> anyhow::Result<Self> {
         let mut export = Self::new(dir, "", gateway, volume, false)?;
         export.nebd.add_arguments(&["--migrate"]);
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        export.started()
     }
 
     /// Starts a nebd that the gateway must refuse. Returns its log.
@@ -129,6 +123,13 @@ impl Export {
         );
         let nebd = configured(dir, &name, "spline-nebd", &text)?;
         Ok(Self { nebd, socket, volume: volume.to_owned() })
+    }
+
+    /// Starts its nebd, and waits until it serves.
+    pub(crate) fn started(mut self) -> anyhow::Result<Self> {
+        self.nebd.start()?;
+        self.wait_until_serving()?;
+        Ok(self)
     }
 
     /// Waits until clients can connect to the export.

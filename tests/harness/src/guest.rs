@@ -195,15 +195,22 @@ impl Guest {
         writeln!(self.input, "{line}").with_context(|| self.shown("has ended"))
     }
 
+    /// [`Guest::tell`] with `line`, then [`Guest::wait_for`] with `start`.
+    ///
+    /// # Errors
+    /// As those.
+    pub fn ask(&mut self, line: &str, start: &str) -> anyhow::Result<String> {
+        self.tell(line)?;
+        self.wait_for(start)
+    }
+
     /// Reads all lines that have arrived. Returns the longest time between two beats since the last
     /// call, including the time since the last beat.
     ///
     /// # Errors
     /// As [`Guest::wait_for`].
     pub fn longest_gap(&mut self) -> anyhow::Result<Duration> {
-        while let Ok(line) = self.lines.try_recv() {
-            self.take(line)?;
-        }
+        self.take_arrived()?;
         let open = self.last_beat.map_or(Duration::ZERO, |last| last.elapsed());
         Ok(std::mem::take(&mut self.longest_gap).max(open))
     }
@@ -213,9 +220,7 @@ impl Guest {
     /// # Errors
     /// As [`Guest::wait_for`].
     pub fn wait_for_beats(&mut self, count: usize) -> anyhow::Result<()> {
-        while let Ok(line) = self.lines.try_recv() {
-            self.take(line)?;
-        }
+        self.take_arrived()?;
         let deadline = Instant::now() + GUEST_LIMIT;
         for _ in 0..count {
             while self.next_line(deadline).context("waits for a beat")? != BEAT {}
@@ -238,9 +243,7 @@ impl Guest {
     /// # Errors
     /// The problem that script or kernel have reported here.
     pub fn leave(mut self) -> anyhow::Result<Vec<String>> {
-        while let Ok(line) = self.lines.try_recv() {
-            self.take(line)?;
-        }
+        self.take_arrived()?;
         let console = self.console()?;
         let complaint =
             console.lines().find(|line| COMPLAINTS.iter().any(|word| line.contains(word)));
@@ -258,15 +261,11 @@ impl Guest {
 
     fn end(&mut self) -> anyhow::Result<()> {
         let status = wait_until("the guest to end", GUEST_LIMIT, || {
-            while let Ok(line) = self.lines.try_recv() {
-                self.take(line)?;
-            }
+            self.take_arrived()?;
             Ok(self.child.try_wait()?)
         });
         let status = status.with_context(|| self.shown("does not end"))?;
-        while let Ok(line) = self.lines.try_recv() {
-            self.take(line)?;
-        }
+        self.take_arrived()?;
         ensure!(status.success(), self.shown(&format!("ended: {status}")));
         Ok(())
     }
@@ -314,6 +313,14 @@ impl Guest {
             Err(RecvTimeoutError::Timeout) => bail!(self.shown("said nothing more")),
             Err(RecvTimeoutError::Disconnected) => bail!(self.shown("has ended")),
         }
+    }
+
+    /// Takes the lines that have arrived, without waiting for more.
+    fn take_arrived(&mut self) -> anyhow::Result<()> {
+        while let Ok(line) = self.lines.try_recv() {
+            self.take(line)?;
+        }
+        Ok(())
     }
 
     fn take(&mut self, (at, line): (Instant, String)) -> anyhow::Result<String> {

@@ -123,11 +123,9 @@ impl Kubernetes {
     pub fn start_spline_with_pools(&mut self) -> anyhow::Result<()> {
         let shape = Shape {
             copysets: Some(3),
-            chunkservers: Some(1),
             default_times: true,
-            mds_config: "replicas = 1\n",
             chunkserver_config: "class = \"ssd\"\n",
-            ..Shape::default()
+            ..Shape::one_disk()
         };
         self.spline = Some(self.within(|| Cluster::start_as(&shape)?.with_cold_pool())?);
         Ok(())

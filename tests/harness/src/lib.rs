@@ -19,13 +19,14 @@
 //! off, [`small_disk`] is a disk that can be filled or frozen, [`throttle`] slows it, [`wait`]
 //! waits for a condition, `stalls` collects how long clients waited. [`rounds`] reads
 //! `SPLINE_ROUNDS`, `SPLINE_SOAK_SECONDS` and `SPLINE_SEED`. `api` and `browser` run the HTTP API
-//! and Chromium, and call them by [`http`].
+//! and Chromium, and call them by [`http`]. `check` looks for words in what a program has said.
 
 mod api;
 pub mod binaries;
 pub mod boot_sector;
 mod browser;
 pub mod ceph;
+mod check;
 pub mod cluster;
 mod dev;
 pub mod export;
@@ -66,6 +67,7 @@ pub mod wait;
 pub use api::Api;
 pub use browser::Browser;
 pub use ceph::Ceph;
+pub use check::{ensure_contains, ensure_error};
 pub use cluster::file_servers::FileServer;
 pub use cluster::{Cluster, Shape};
 pub use dev::{DEV_LIMIT, Dev};

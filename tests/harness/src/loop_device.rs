@@ -1,8 +1,9 @@
-//! An empty block device in a sparse file. Needs root.
+//! Block devices in files. Needs root.
 
-use crate::tool;
+use crate::{Tool, tool};
 use anyhow::Context;
 use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A loop device. The kernel frees it when this is dropped and nothing else uses it.
@@ -33,5 +34,28 @@ impl LoopDevice {
     /// Its node.
     pub fn path(&self) -> &str {
         &self.path
+    }
+}
+
+/// A file as a block device, until this is dropped. It holds the path of the device.
+#[derive(Debug)]
+pub struct AttachedFile(pub PathBuf);
+
+impl AttachedFile {
+    /// Attaches `file`, with further `flags` for losetup.
+    ///
+    /// # Errors
+    /// Without root or loop devices.
+    pub fn new(file: &Path, flags: &[&str]) -> anyhow::Result<Self> {
+        let shown = Tool::new("losetup").args(["--find", "--show"]).args(flags).args([file]).run();
+        Ok(Self(shown.context("this test needs loop devices, as root")?.trim().into()))
+    }
+}
+
+impl Drop for AttachedFile {
+    fn drop(&mut self) {
+        if let Err(error) = Tool::new("losetup").args(["--detach"]).args([&self.0]).run() {
+            eprintln!("can not give a loop device back: {error:#}");
+        }
     }
 }

@@ -25,7 +25,7 @@ pub fn command(rig: &Rig, line: &str) -> anyhow::Result<Command> {
 /// # Errors
 /// What it says.
 pub fn run(rig: &Rig, line: &str) -> anyhow::Result<Value> {
-    Ok(serde_json::from_str(&tool::run(&mut command(rig, line)?)?)?)
+    tool::json(&mut command(rig, line)?)
 }
 
 /// Starts it in the background.

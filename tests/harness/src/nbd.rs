@@ -184,6 +184,22 @@ impl Connection {
         );
         Ok(data)
     }
+
+    /// Reads a range.
+    ///
+    /// # Errors
+    /// As [`Connection::succeed`].
+    pub fn read(&mut self, offset: u64, length: u32) -> anyhow::Result<Vec<u8>> {
+        self.succeed(Kind::Read, offset, length, &[])
+    }
+
+    /// Writes `data` in one request.
+    ///
+    /// # Errors
+    /// As [`Connection::succeed`].
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+        self.succeed(Kind::Write, offset, data.len() as u32, data).map(drop)
+    }
 }
 
 impl Sender {

@@ -5,8 +5,7 @@
 pub mod client;
 
 use crate::cluster::{START_LIMIT, configured};
-use crate::{Export, Process, Rig, binaries, ports, tool, wait_until};
-use anyhow::ensure;
+use crate::{Export, Process, Rig, binaries, ports, tool};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -61,10 +60,7 @@ impl Nbds {
     /// # Errors
     /// If it does not get it.
     pub fn logs(&self, text: &str) -> anyhow::Result<()> {
-        wait_until(text, START_LIMIT, || {
-            ensure!(self.process.log()?.contains(text), "{}", self.process.log_tail());
-            Ok(Some(()))
-        })
+        self.process.wait_for_log(text, START_LIMIT)
     }
 
     /// Runs `spline nbd` with these arguments on this server's files.
@@ -79,7 +75,7 @@ impl Nbds {
             .args(arguments)
             .arg("--config-dir")
             .arg(&self.dir);
-        Ok(serde_json::from_str(&tool::run(&mut command)?)?)
+        tool::json(&mut command)
     }
 
     /// Adds a client, and returns the directory of its keys.
@@ -109,11 +105,8 @@ impl Nbds {
             rig.gateway_socket(),
             self.dir
         );
-        let mut export =
-            Export { nebd: configured(&self.dir, name, "spline-nebd", &text)?, socket, volume };
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        Export { nebd: configured(&self.dir, name, "spline-nebd", &text)?, socket, volume }
+            .started()
     }
 
     /// The URI for libnbd's tools.

@@ -232,6 +232,27 @@ impl Process {
         self.wait_for_threads('S')
     }
 
+    /// Waits until its log contains `text`.
+    ///
+    /// # Errors
+    /// The end of its log, if it does not within `limit`.
+    pub fn wait_for_log(&self, text: &str, limit: Duration) -> anyhow::Result<()> {
+        crate::wait_until(text, limit, || Ok(self.log()?.contains(text).then_some(())))
+            .with_context(|| self.log_tail())
+    }
+
+    /// Waits until `connect` succeeds while the process runs.
+    pub(crate) fn wait_until_listening<T>(
+        &mut self,
+        limit: Duration,
+        connect: impl Fn() -> std::io::Result<T>,
+    ) -> anyhow::Result<()> {
+        crate::wait_until(&format!("{} to listen", self.name), limit, || {
+            self.assert_running()?;
+            Ok(Some(connect().map(drop)?))
+        })
+    }
+
     /// Waits until all threads are in this state, as `/proc` shows it.
     fn wait_for_threads(&self, wanted: char) -> anyhow::Result<()> {
         let id = self.id().context("does not run")?;
@@ -332,6 +353,11 @@ impl Process {
     /// The end of its log.
     pub fn log_tail(&self) -> String {
         tail(&self.log)
+    }
+
+    /// The end of its log, below a line with its name.
+    pub fn titled_log(&self) -> String {
+        format!("---- {} ----\n{}\n", self.name, self.log_tail())
     }
 
     /// Its whole log.

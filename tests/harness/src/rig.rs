@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, START_LIMIT, Shape, configured_gateway};
 use crate::export::Export;
 use crate::process::Process;
 use crate::vhost::{DeviceOptions, VhostExport};
-use crate::{binaries, ports, tempdir, tool, wait_until};
+use crate::{binaries, ports, tempdir, tool};
 use anyhow::Context;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// An upgrade in progress.
 #[derive(Debug)]
-pub struct PendingUpgrade(JoinHandle<anyhow::Result<String>>);
+pub struct PendingUpgrade(JoinHandle<anyhow::Result<Value>>);
 
 /// A gateway, with a cluster or without.
 #[derive(Debug)]
@@ -83,10 +83,7 @@ impl Rig {
         );
         let mut gateway = configured_gateway(dir.path(), "gateway", &text)?;
         gateway.start()?;
-        wait_until("the gateway to listen", START_LIMIT, || {
-            gateway.assert_running()?;
-            Ok(Some(UnixStream::connect(&socket).map(drop)?))
-        })?;
+        gateway.wait_until_listening(START_LIMIT, || UnixStream::connect(&socket))?;
         Ok(Self::File { gateway, admin, dir, ceph: None })
     }
 
@@ -237,6 +234,24 @@ impl Rig {
         }
     }
 
+    /// Its cluster.
+    ///
+    /// # Panics
+    /// If it has none.
+    pub fn as_cluster(&self) -> &Cluster {
+        let Self::Cluster(cluster) = self else { panic!("the rig has no cluster") };
+        cluster
+    }
+
+    /// The same, to change it.
+    ///
+    /// # Panics
+    /// If it has none.
+    pub fn as_cluster_mut(&mut self) -> &mut Cluster {
+        let Self::Cluster(cluster) = self else { panic!("the rig has no cluster") };
+        cluster
+    }
+
     /// Address of the gateway's administration.
     pub fn gateway_admin(&self) -> SocketAddr {
         match self {
@@ -250,8 +265,7 @@ impl Rig {
     /// # Errors
     /// If the gateway does not answer.
     pub fn gateway_status(&self) -> anyhow::Result<Value> {
-        let text = tool::run(&mut gateway_command("status", self.gateway_admin())?)?;
-        serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
+        tool::json(&mut gateway_command("status", self.gateway_admin())?)
     }
 
     /// Runs `spline gateway upgrade`, to `binary` or else to the binary that is running.
@@ -274,7 +288,7 @@ impl Rig {
         if let Some(binary) = binary {
             command.arg("--binary").arg(binary);
         }
-        Ok(PendingUpgrade(std::thread::spawn(move || tool::run(&mut command))))
+        Ok(PendingUpgrade(std::thread::spawn(move || tool::json(&mut command))))
     }
 
     /// Waits for the end of an upgrade. Afterwards, [`Rig::gateway`] is the new process. Returns
@@ -283,9 +297,7 @@ impl Rig {
     /// # Errors
     /// Why the gateway was not upgraded.
     pub fn end_upgrade(&mut self, upgrading: PendingUpgrade) -> anyhow::Result<Value> {
-        let text = upgrading.0.join().map_err(|_| anyhow::anyhow!("panicked"))??;
-        let told: Value =
-            serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))?;
+        let told = upgrading.0.join().map_err(|_| anyhow::anyhow!("panicked"))??;
         let pid = told["pid"]
             .as_u64()
             .and_then(|pid| u32::try_from(pid).ok())

@@ -26,14 +26,8 @@ impl Cluster {
     /// # Errors
     /// Names what did not start.
     pub fn start_site(chunkserver_config: &'static str) -> anyhow::Result<(Self, SiteWorker)> {
-        let shape = Shape {
-            copysets: Some(2),
-            chunkservers: Some(1),
-            lease: "3s",
-            mds_config: "replicas = 1\n",
-            chunkserver_config,
-            ..Shape::default()
-        };
+        let shape =
+            Shape { copysets: Some(2), lease: "3s", chunkserver_config, ..Shape::one_disk() };
         let cluster = Self::start_as(&shape)?.with_key_dir()?.upgraded()?.with_certificate()?;
         cluster.start_site_worker().map(|worker| (cluster, worker))
     }

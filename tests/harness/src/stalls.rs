@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::Write;
 use std::time::Duration;
 
 /// The waits of one kind of fault.
@@ -24,6 +25,12 @@ impl Stalls {
         waits.rounds += 1;
         waits.longest = waits.longest.max(longest);
         waits.total += longest;
+    }
+
+    /// Prints the table. Not with a macro, because the test harness would hide the table of a
+    /// successful test.
+    pub fn print(&self) {
+        let _ = write!(std::io::stderr(), "\n{self}");
     }
 }
 

@@ -89,3 +89,12 @@ pub fn run(command: &mut Command) -> anyhow::Result<String> {
     }
     Ok(text)
 }
+
+/// Runs a command and parses its standard output as JSON.
+///
+/// # Errors
+/// As [`run`], and if it is not JSON.
+pub fn json(command: &mut Command) -> anyhow::Result<serde_json::Value> {
+    let text = run(command)?;
+    serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
+}

@@ -75,10 +75,7 @@ impl VhostExport {
         shown: DeviceOptions,
         neighbour: Option<&str>,
     ) -> anyhow::Result<Self> {
-        let mut export = Self::new(dir, gateway, volume, shown, neighbour)?;
-        export.nebd.start()?;
-        export.wait_until_serving()?;
-        Ok(export)
+        Self::new(dir, gateway, volume, shown, neighbour)?.started()
     }
 
     pub(crate) fn new(
@@ -117,6 +114,13 @@ impl VhostExport {
 
         let nebd = configured(dir, &name, "spline-nebd", &text)?;
         Ok(Self { nebd, socket, volume: volume.to_owned(), neighbour, metrics })
+    }
+
+    /// Starts its nebd, and waits until it serves.
+    pub(crate) fn started(mut self) -> anyhow::Result<Self> {
+        self.nebd.start()?;
+        self.wait_until_serving()?;
+        Ok(self)
     }
 
     /// Kills the process, starts it again, and waits until it is ready.

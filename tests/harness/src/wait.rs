@@ -15,9 +15,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(150);
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
-    condition: impl FnMut() -> anyhow::Result<Option<T>>,
+    mut condition: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    wait(LOOK_EVERY, what, limit, condition)
+    wait(LOOK_EVERY, what, limit, &mut condition)
 }
 
 /// Like [`wait_until`], for a condition that takes seconds and starts a process for each look.
@@ -27,16 +27,16 @@ pub fn wait_until<T>(
 pub fn wait_calmly<T>(
     what: &str,
     limit: Duration,
-    condition: impl FnMut() -> anyhow::Result<Option<T>>,
+    mut condition: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    wait(LOOK_EVERY * 10, what, limit, condition)
+    wait(LOOK_EVERY * 10, what, limit, &mut condition)
 }
 
 fn wait<T>(
     pause: Duration,
     what: &str,
     limit: Duration,
-    mut condition: impl FnMut() -> anyhow::Result<Option<T>>,
+    condition: &mut dyn FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + limit;
     loop {

@@ -28,8 +28,7 @@ pub(super) fn table(build: &Build, run: &Run) -> anyhow::Result<String> {
     let mut rows = ["write", "read"].map(|direction| (direction, Bandwidths::default()));
     for round in 0..run.rounds {
         let name = format!("large{round}");
-        cluster.create_volume(&name, &format!("{}M", run.large_mib()))?;
-        let export = cluster.export(&name, false)?;
+        let export = cluster.serve(&name, &format!("{}M", run.large_mib()))?;
         let nbd = format!("--ioengine=nbd --uri={} --iodepth={NBD_DEPTH}", export.uri());
 
         for ((direction, figures), mount) in rows.iter_mut().zip(&mounts) {

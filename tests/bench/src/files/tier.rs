@@ -32,7 +32,7 @@ pub(super) fn table(build: &Build, run: &Run) -> anyhow::Result<String> {
     })?;
     proxy.delay(DELAY);
 
-    let mut bench = Bench { server: cluster.start_file_server_with_keys(&keys)?, cluster, proxy };
+    let mut bench = Bench { server: cluster.start_file_server_with("", &keys)?, cluster, proxy };
     Ok(bench.small_files(run)? + &bench.cold_reads(run)?)
 }
 

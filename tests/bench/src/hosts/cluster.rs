@@ -162,8 +162,7 @@ impl Servers {
 
     /// Runs `spline --json` on the founder.
     fn spline(&self, arguments: &[&str]) -> anyhow::Result<Value> {
-        let text = self.founder.within(|| tool::run(&mut self.command(arguments)?))?;
-        serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
+        self.founder.within(|| tool::json(&mut self.command(arguments)?))
     }
 
     fn command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
@@ -186,7 +185,6 @@ impl Servers {
     }
 
     fn logs(&self) -> String {
-        let log = |it: &Process| format!("---- {} ----\n{}\n", it.name(), it.log_tail());
-        self.processes.iter().map(log).collect()
+        self.processes.iter().map(Process::titled_log).collect()
     }
 }

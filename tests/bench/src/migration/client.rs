@@ -68,7 +68,7 @@ impl Client {
         match export {
             AnyExport::Nbd(export) => {
                 let mut connection = Connection::open(&export.socket, &export.volume, START_LIMIT)?;
-                connection.succeed(Kind::Read, 0, SECTOR as u32, &[])?;
+                connection.read(0, SECTOR as u32)?;
                 connection.split().map(|(sender, receiver)| Self::Nbd(sender, receiver))
             }
             AnyExport::Vhost(export) => {

@@ -68,6 +68,5 @@ pub(super) fn table(cluster: &Cluster, hosts: &[Host; 2], moves: u32) -> anyhow:
 }
 
 fn writes(qemu: &mut Qemu) -> anyhow::Result<()> {
-    qemu.guest.tell("")?;
-    qemu.guest.wait_for("writes").map(drop)
+    qemu.guest.ask("", "writes").map(drop)
 }

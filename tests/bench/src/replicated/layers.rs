@@ -54,12 +54,13 @@ pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
                 .map(|what| (format!("{}, {what}", side.name()), Series::default()));
             for at in (0..run.rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
                 let before = cpu::seconds(&pids)?;
+                let length = Length::Seconds(run.seconds);
                 let figures = match (at, side, &clone) {
                     (1, System::Ceph { config, .. }, _) => {
-                        fio::run_on_image(config, "clone", workload, run.span, run.seconds)
+                        fio::run_on_image_for(config, "clone", workload, run.span, length)
                     }
                     (1, _, Some(clone)) => fio::run(&clone.uri(), workload, run.span, run.seconds),
-                    _ => side.run(workload, run.span, Length::Seconds(run.seconds)),
+                    _ => side.run(workload, run.span, length),
                 };
                 rows[at].1.push(figures?, cpu::seconds(&pids)? - before);
             }

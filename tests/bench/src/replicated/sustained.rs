@@ -19,8 +19,7 @@ const WARM_UP_SECONDS: usize = 2;
 /// If a server does not start, or a request fails.
 pub fn section(build: &Build, run: &Run) -> anyhow::Result<String> {
     let cluster = build.start()?;
-    cluster.create_volume("bench", &run.span.to_string())?;
-    let export = cluster.export("bench", false)?;
+    let export = cluster.serve("bench", &run.span.to_string())?;
     grow_logs(&export, run.span)?;
     fill(&[Job::of(&export)], run.span)?;
 

@@ -3,7 +3,6 @@
 use crate::{Fixture, column};
 use anyhow::ensure;
 use serde_json::json;
-use spline_harness::nbd::Kind;
 
 /// The names of a whole list, read in pages of two.
 fn paged(fixture: &Fixture, list: &str) -> anyhow::Result<String> {
@@ -68,7 +67,7 @@ fn diffs(fixture: &Fixture) -> anyhow::Result<()> {
     let export = fixture.cluster.export("d", false)?;
     let mut client = export.connect()?;
     for offset in [0, 8192, 20_480] {
-        client.succeed(Kind::Write, offset, 512, &[1; 512])?;
+        client.write(offset, &[1; 512])?;
     }
     fixture.spline("snapshot create d@b")?;
 

@@ -121,16 +121,7 @@ fn with_page(process: &mut Process) -> anyhow::Result<String> {
 fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     let mut cluster =
         Cluster::start_as(&Shape { metadata_servers: Some(3), ..Shape::default() })?.upgraded()?;
-    cluster.spline(&[
-        "volume",
-        "create",
-        "disk",
-        "1G",
-        "--limit",
-        "iops=20",
-        "--on-unavailable",
-        "fail-after:5",
-    ])?;
+    cluster.run("volume create disk 1G --limit iops=20 --on-unavailable fail-after:5")?;
     let mut export = cluster.export("disk", false)?;
     let mut worker = cluster.start_worker("")?;
     let file_server = cluster.start_file_server()?;

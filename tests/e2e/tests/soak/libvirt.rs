@@ -9,7 +9,7 @@ mod hosts;
 use anyhow::ensure;
 use hosts::{Host, LIMIT};
 use serde_json::Value;
-use spline_harness::{Tool, rounds, tempdir, wait_calmly};
+use spline_harness::{Tool, ensure_contains, rounds, tempdir, wait_calmly};
 
 /// The size of the memory is no multiple of 256 KiB, with which an emulating QEMU 7.2 may miss
 /// changed pages.
@@ -113,10 +113,8 @@ fn a_domain_migrates_there_and_back_and_survives_failed_migrations() -> anyhow::
     has_turn(&first, "serving")?;
 
     let refused = second.machine.fails("virsh", &["start", "web"])?;
-    ensure!(
-        refused.contains("volume can not be exported") && refused.contains("host1"),
-        "{refused}"
-    );
+    ensure_contains(&refused, "volume can not be exported")?;
+    ensure_contains(&refused, "host1")?;
     ensure_clean(&second)?;
 
     for (host, failure) in [

@@ -11,6 +11,9 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use spline_harness::{Api, Browser, Cluster, Tool};
 
+/// The top of a page, with its buttons.
+const HEADER: &str = "//header[@class='page']";
+
 /// A browser that is logged in to a cluster.
 struct Console {
     browser: Browser,

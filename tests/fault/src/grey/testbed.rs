@@ -2,14 +2,14 @@
 
 use super::Fault;
 use super::node::{Node, PORT};
-use crate::history::History;
-use crate::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
+use crate::workload::{BLOCKS, Workload};
+use crate::{eventually, retry};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Export, binaries, rounds, tempdir, tool, wait_until};
+use spline_harness::{Export, Process, binaries, rounds, tempdir, tool};
 use std::ops::Range;
 use std::process::Command;
 use tempfile::TempDir;
@@ -95,11 +95,11 @@ impl Testbed {
         self.until("a healthy cluster", |status| {
             status["writes"] == "go_on" && !list(&status["copysets"]).is_empty()
         })?;
-        wait_until("all metadata servers to vote", RECOVERY_LIMIT, || {
+        eventually("all metadata servers to vote", || {
             let group = self.spline(&["mds", "status"])?;
             let voters =
                 list(&group["members"]).iter().filter(|member| member["role"] != "learner");
-            Ok((voters.count() == metadata_servers).then_some(()))
+            Ok(voters.count() == metadata_servers)
         })?;
         self.spline(&["volume", "create", VOLUME, "1G"])?;
         self.export = Some(Export::start(&home, &socket, VOLUME, false)?);
@@ -145,7 +145,7 @@ impl Testbed {
         invite
             .args(["host", "add", name, "--role", role, "--json", "--mds"])
             .arg(self.dir.path().join("mds0.sock"));
-        let invited = wait_until("a token", RECOVERY_LIMIT, || tool::run(&mut invite).map(Some))?;
+        let invited = retry("a token", || tool::run(&mut invite))?;
         let invited: Value = serde_json::from_str(&invited)?;
 
         let mut join = Command::new(binaries::find("spline")?);
@@ -178,13 +178,7 @@ impl Testbed {
     /// # Errors
     /// If they are not served.
     pub fn load(&self, depth: usize) -> Result<Workload> {
-        let load = Workload::start_with(
-            depth,
-            &self.export().socket,
-            VOLUME,
-            History::new(BLOCKS),
-            rounds::seed()?,
-        );
+        let load = Workload::shallow(depth, self.export(), rounds::seed()?);
         load.wait_for_progress(BLOCKS as u64)?;
         Ok(load)
     }
@@ -263,10 +257,10 @@ impl Testbed {
     /// # Errors
     /// Shows the last one.
     pub fn until(&self, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
-        wait_until(what, RECOVERY_LIMIT, || {
+        retry(what, || {
             let status = self.status()?;
             ensure!(fits(&status), "{status}");
-            Ok(Some(status))
+            Ok(status)
         })
     }
 
@@ -297,9 +291,7 @@ impl Testbed {
 
     fn logs(&self) -> String {
         let servers = self.nodes.iter().map(|node| &node.process);
-        servers
-            .map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail()))
-            .collect()
+        servers.map(Process::titled_log).collect()
     }
 }
 

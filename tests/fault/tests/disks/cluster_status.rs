@@ -4,23 +4,24 @@
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, retry};
 use spline_harness::cluster::{Cluster, Shape};
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::wait::wait_until;
 use spline_harness::{metrics, ports};
 
 const MIB: u32 = 1 << 20;
 
 fn write(client: &mut Connection, mib: u64) -> anyhow::Result<()> {
-    client.succeed(Kind::Write, mib << 20, MIB, &vec![7; MIB as usize]).map(drop)
+    client.write(mib << 20, &vec![7; MIB as usize])
 }
 
 /// Waits for a status that contains these words.
 fn status_with(cluster: &Cluster, words: &str) -> anyhow::Result<Value> {
-    wait_until(words, RECOVERY_LIMIT, || {
+    retry(words, || {
         let text = String::from_utf8(cluster.command(&["cluster", "status"])?.output()?.stdout)?;
         ensure!(text.contains(words), "{text}");
-        Ok(Some(serde_json::from_str(&text)?))
+        Ok(serde_json::from_str(&text)?)
     })
 }
 
@@ -58,9 +59,8 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     let export = cluster.export("disk", false)?;
     let mut client = export.connect()?;
     let stores = |cluster: &Cluster, bytes: u32| {
-        wait_until("the usage to be known", RECOVERY_LIMIT, || {
-            Ok((cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == bytes)
-                .then_some(()))
+        eventually("the usage to be known", || {
+            Ok(cluster.spline(&["volume", "info", "disk"])?["bytes_stored"] == bytes)
         })
     };
 
@@ -78,12 +78,10 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
             count("spline_mds_usage_pairs_total")? + count("spline_mds_heartbeat_listed_total")?,
         )
     };
-    wait_until("heartbeats without usage and lists", RECOVERY_LIMIT, || {
+    eventually("heartbeats without usage and lists", || {
         let (before, rows) = (sent()?, count("spline_mds_heartbeat_rows_total")?);
-        wait_until("heartbeats", RECOVERY_LIMIT, || {
-            Ok((count("spline_mds_heartbeat_rows_total")? > rows + 9.0).then_some(()))
-        })?;
-        Ok((sent()? == before).then_some(()))
+        eventually("heartbeats", || Ok(count("spline_mds_heartbeat_rows_total")? > rows + 9.0))?;
+        Ok(sent()? == before)
     })?;
 
     write(&mut client, 1)?;
@@ -94,7 +92,7 @@ fn usage_is_sent_once_and_the_volumes_on_a_last_replica_are_named() -> anyhow::R
     for name in
         [r#"spline_warning{kind="last_replica"}"#, r#"spline_mds_warnings{kind="last_replica"}"#]
     {
-        wait_until(name, RECOVERY_LIMIT, || Ok((count(name)? == 1.0).then_some(())))?;
+        eventually(name, || Ok(count(name)? == 1.0))?;
     }
     Ok(())
 }

@@ -3,8 +3,9 @@
 
 use anyhow::ensure;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use spline_fault::eventually;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::{Cluster, Process, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -38,13 +39,13 @@ fn lacks_files(cluster: &Cluster, written: &AtomicU64) -> anyhow::Result<()> {
     };
     wait_for(BEFORE)?;
     cluster.chunkservers.iter().for_each(|server| limit(server, true));
-    wait_until("the lack to be named", RECOVERY_LIMIT, || {
+    eventually("the lack to be named", || {
         let mut said = String::new();
         for server in &cluster.chunkservers {
             said += &server.log()?;
         }
         ensure!(!said.contains("disk space"), "{said}");
-        Ok(said.contains("raise the limit of open files").then_some(()))
+        Ok(said.contains("raise the limit of open files"))
     })?;
     ensure!(cluster.status()?.servers.iter().all(|server| !server.full), "none is full");
     cluster.chunkservers.iter().for_each(|server| limit(server, false));
@@ -64,7 +65,7 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
             while !stop.load(Ordering::Relaxed) {
                 let number = written.load(Ordering::Relaxed);
                 let (mib, data) = (number % VOLUME, data(number % VOLUME));
-                client.succeed(Kind::Write, mib * MIB, MIB as u32, &data).expect("it is not full");
+                client.write(mib * MIB, &data).expect("it is not full");
                 written.store(number + 1, Ordering::Relaxed);
             }
         });
@@ -75,7 +76,7 @@ fn a_chunkserver_without_file_descriptors_goes_on() {
 
     let mut client = export.connect().expect("connects");
     for mib in 0..written.into_inner().min(VOLUME) {
-        let read = client.succeed(Kind::Read, mib * MIB, MIB as u32, &[]).expect("reads");
+        let read = client.read(mib * MIB, MIB as u32).expect("reads");
         assert!(read == data(mib), "mib={mib}");
     }
     cluster.chunkservers.iter_mut().for_each(|server| server.assert_running().expect("runs on"));

@@ -2,10 +2,10 @@
 //! right data.
 
 use anyhow::Context;
+use spline_fault::eventually;
 use spline_fault::failover::{lead_alone, replace_disk, wait_until_refilled};
 use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::nbd::Kind;
+use spline_fault::workload::{RECOVERY_LIMIT, Workload, verify};
 use spline_harness::{Cluster, Export, Shape, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -24,7 +24,7 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     let shape = Shape { checkpoint_log: "64K", copysets: Some(3), ..Shape::default() };
     let mut cluster = Cluster::start_as(&shape)?;
     let export = cluster.serve("disk", "1G")?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
 
     let before = cluster.status()?.server(VICTIM).context("server")?.id;
@@ -45,19 +45,17 @@ fn refill(harm: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Clus
     wait_until_refilled(&cluster, VICTIM, before)?;
 
     // A member may lack the last few log entries, so some of its data may still be on the way.
-    wait_until("a snapshot, since the log is purged", RECOVERY_LIMIT, || {
+    eventually("a snapshot, since the log is purged", || {
         let items = cluster.metric(VICTIM, "spline_raft_snapshot_items_received_total")?;
-        Ok((items > 0.0).then_some(()))
+        Ok(items > 0.0)
     })?;
     workload.wait_for_progress(PROGRESS)?;
 
     let history = workload.finish()?;
     check_alone(&mut cluster, &export, history)?;
-    wait_until(
-        "nobody to be missed, the member that was replaced included",
-        RECOVERY_LIMIT,
-        || Ok((cluster.metric(0, "spline_raft_peers_lost")? == 0.0).then_some(())),
-    )?;
+    eventually("nobody to be missed, the member that was replaced included", || {
+        Ok(cluster.metric(0, "spline_raft_peers_lost")? == 0.0)
+    })?;
     Ok(cluster)
 }
 
@@ -108,7 +106,7 @@ fn replicas_whose_logs_name_lost_data_are_filled_again() {
     let data = vec![7; 1 << 20];
     let offsets = || (0..8).map(|chunk| chunk * (16 << 20));
     for offset in offsets() {
-        client.succeed(Kind::Write, offset, data.len() as u32, &data).expect("writes");
+        client.write(offset, &data).expect("writes");
     }
 
     cluster.chunkservers[VICTIM].kill9().expect("killed");
@@ -120,16 +118,16 @@ fn replicas_whose_logs_name_lost_data_are_filled_again() {
     }
     cluster.chunkservers[VICTIM].start().expect("starts");
 
-    wait_until("all replicas to be there and the same", RECOVERY_LIMIT, || {
+    eventually("all replicas to be there and the same", || {
         let is_same = cluster.spline(&["cluster", "scrub"]).is_ok();
         cluster.spline(&["cluster", "status", "--wait", "1min"])?;
-        Ok(is_same.then_some(()))
+        Ok(is_same)
     })
     .expect("filled again");
     let said = cluster.chunkservers[VICTIM].log().expect("log");
     assert!(said.contains("its log is damaged, it will be replaced"), "{said}");
     for offset in offsets() {
-        let read = client.succeed(Kind::Read, offset, data.len() as u32, &[]).expect("reads");
+        let read = client.read(offset, data.len() as u32).expect("reads");
         assert!(read == data, "offset={offset}");
     }
 }

@@ -3,20 +3,15 @@
 
 use anyhow::ensure;
 use spline_fault::clients::Clients;
+use spline_fault::operator::list;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, retry};
 use spline_harness::cluster::{Cluster, Shape};
-use spline_harness::wait::wait_until;
 
 /// Runs `spline cluster` with these words. Returns a number of each chunkserver in the answer.
 fn run(cluster: &Cluster, words: &str, field: &str) -> anyhow::Result<Vec<u64>> {
-    let answer =
-        cluster.spline(&["cluster"].into_iter().chain(words.split(' ')).collect::<Vec<_>>())?;
-    Ok(answer["chunkservers"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|server| server[field].as_u64())
-        .collect())
+    let answer = cluster.run(&format!("cluster {words}"))?;
+    Ok(list(&answer["chunkservers"]).iter().filter_map(|server| server[field].as_u64()).collect())
 }
 
 #[track_caller]
@@ -29,10 +24,10 @@ fn wait_for_members(
     cluster: &Cluster,
     are_right: impl Fn(&Vec<u64>) -> bool,
 ) -> anyhow::Result<()> {
-    wait_until("the copysets to have other members", RECOVERY_LIMIT, || {
+    retry("the copysets to have other members", || {
         let members = cluster.status()?.members;
         ensure!(members.iter().all(&are_right), "{members:?}");
-        Ok(Some(()))
+        Ok(())
     })
 }
 
@@ -72,21 +67,14 @@ fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
     assert_eq!(run(&cluster, "keep 127.0.0.1", "maintenance_left_ms")?, [0; 3]);
 
     // On a busy machine an election may come in between.
-    wait_until("even leaders", RECOVERY_LIMIT, || {
-        Ok((run(&cluster, "balance --leaders", "leads")? == [2; 3]).then_some(()))
-    })?;
+    eventually("even leaders", || Ok(run(&cluster, "balance --leaders", "leads")? == [2; 3]))?;
     clients.finish(&mut cluster)
 }
 
 #[test]
 fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() -> anyhow::Result<()>
 {
-    let shape = Shape {
-        chunkservers: Some(1),
-        copysets: Some(2),
-        mds_config: "replicas = 1\n",
-        ..Shape::default()
-    };
+    let shape = Shape { copysets: Some(2), ..Shape::one_disk() };
     let mut cluster = Cluster::start_as(&shape)?;
     let clients = Clients::start(&cluster, 2)?;
     for zone in 2..=4 {
@@ -94,15 +82,12 @@ fn an_only_disk_is_drained_across_a_restart_and_then_gets_two_more_replicas() ->
     }
 
     run(&cluster, "drain 1", "id")?;
-    cluster.mds.kill9()?;
-    cluster.mds.start()?;
+    cluster.mds.restart()?;
     wait_for_members(&cluster, |members| !members.contains(&1))?;
 
     assert_eq!(run(&cluster, "drain zone=z1 --wait 1m", "replicas")?, [0]);
     assert_eq!(run(&cluster, "rm zone=z1", "id")?, [1]);
-    wait_until("the removed one to be told", RECOVERY_LIMIT, || {
-        Ok(cluster.chunkservers[0].log()?.contains("was removed from the cluster").then_some(()))
-    })?;
+    cluster.chunkservers[0].wait_for_log("was removed from the cluster", RECOVERY_LIMIT)?;
     assert_eq!(cluster.status()?.servers.len(), 3);
 
     cluster.spline(&["cluster", "set", "replicas=3"])?;

@@ -4,8 +4,8 @@ use crate::salvage::{Disk, start};
 use anyhow::ensure;
 use spline_fault::operator::{stop, wait_for_warning, wait_until_healthy};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::Cluster;
 use spline_harness::tool::Tool;
-use spline_harness::{Cluster, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -84,9 +84,7 @@ fn a_second_process_with_the_same_id_is_refused() -> anyhow::Result<()> {
     cluster.chunkservers[twin].start()?;
     let warning = wait_for_warning(&cluster, "refused_directory")?;
     ensure!(warning["text"].to_string().contains("two processes"), "{warning}");
-    wait_until("its log to name the cause", RECOVERY_LIMIT, || {
-        Ok(cluster.chunkservers[twin].log()?.find("two processes"))
-    })?;
+    cluster.chunkservers[twin].wait_for_log("two processes", RECOVERY_LIMIT)?;
 
     stop(&mut cluster.chunkservers[0])?;
     disk.write_all(2)?;
@@ -108,9 +106,7 @@ mod soak {
 
         let twin = cluster.prepare_chunkserver(Some(copy), 3, "")?;
         cluster.chunkservers[twin].start()?;
-        wait_until("its log to name the original", RECOVERY_LIMIT, || {
-            Ok(cluster.chunkservers[twin].log()?.find("start the one at"))
-        })?;
+        cluster.chunkservers[twin].wait_for_log("start the one at", RECOVERY_LIMIT)?;
 
         cluster.chunkservers[2].start()?;
         ensure!(cluster.chunkserver_id(2)? == id, "the copy has given the id up");

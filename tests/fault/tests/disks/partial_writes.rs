@@ -8,7 +8,6 @@ use rand::{RngExt, SeedableRng};
 use spline_fault::block;
 use spline_fault::disk::{check_sound_except, damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Shape, rounds, wait_until};
 
 const SECTOR: usize = 512;
@@ -28,9 +27,9 @@ pub(crate) fn survive_kills(shape: &Shape) -> anyhow::Result<()> {
 
     // A large write, which goes to its slots at once, and blocks that a checkpoint covers.
     let mut model = vec![7; 256 << 10];
-    client.succeed(Kind::Write, 0, model.len() as u32, &model)?;
+    client.write(0, &model)?;
     let blocks: Vec<u8> = (0..BLOCKS).flat_map(|number| block::fill(number, 1)).collect();
-    client.succeed(Kind::Write, 0, blocks.len() as u32, &blocks)?;
+    client.write(0, &blocks)?;
     model[..blocks.len()].copy_from_slice(&blocks);
     wait_until("the block to reach its slot", RECOVERY_LIMIT, || {
         find(&cluster, 0, &block::fill(ROTTEN, 1))
@@ -44,11 +43,11 @@ pub(crate) fn survive_kills(shape: &Shape) -> anyhow::Result<()> {
             let at = random.random_range(0..BLOCKS as usize) * block::BYTES
                 + random.random_range(1..8) * SECTOR;
             random.fill(&mut model[at..at + SECTOR]);
-            client.succeed(Kind::Write, at as u64, SECTOR as u32, &model[at..at + SECTOR])?;
+            client.write(at as u64, &model[at..at + SECTOR])?;
         }
         cluster.chunkservers.iter_mut().try_for_each(|server| server.kill9())?;
         cluster.chunkservers.iter_mut().try_for_each(|server| server.start())?;
-        ensure!(client.succeed(Kind::Read, 0, model.len() as u32, &[])? == model, "wrong data");
+        ensure!(client.read(0, model.len() as u32)? == model, "wrong data");
     }
 
     check_sound_except(&mut cluster, Some(0))?;

@@ -4,13 +4,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::failover::wait_until_refilled;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually, retry};
 use spline_harness::cluster::{Cluster, Shape};
 use spline_harness::export::Export;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::wait::wait_until;
 
 /// Index of the chunkserver that is killed.
@@ -38,8 +38,7 @@ impl Fixture {
         })?;
         let export = cluster.serve("disk", "1G")?;
         let mut client = export.connect()?;
-        (0..pieces)
-            .try_for_each(|piece| write(&mut client, piece * PIECE, &vec![7; PIECE as usize]))?;
+        (0..pieces).try_for_each(|piece| client.write(piece * PIECE, &vec![7; PIECE as usize]))?;
         Ok(Self { client, export, cluster })
     }
 
@@ -65,13 +64,9 @@ impl Fixture {
                 .collect::<anyhow::Result<Vec<_>>>()
         };
         let before = made()?;
-        wait_until("checkpoints", RECOVERY_LIMIT, || {
-            write(&mut self.client, 0, &vec![8; PIECE as usize])?;
-            Ok(made()?
-                .iter()
-                .zip(&before)
-                .all(|(now, before)| *now >= before + count)
-                .then_some(()))
+        eventually("checkpoints", || {
+            self.client.write(0, &vec![8; PIECE as usize])?;
+            Ok(made()?.iter().zip(&before).all(|(now, before)| *now >= before + count))
         })
     }
 
@@ -85,8 +80,7 @@ impl Fixture {
             let writer = scope.spawn(|| {
                 let mut numbers = (1..).take_while(|_| !is_done.load(Ordering::Relaxed));
                 numbers.try_for_each(|number| {
-                    write(
-                        &mut client,
+                    client.write(
                         number % pieces * PIECE,
                         &block::fill(0, number).repeat(bytes / block::BYTES),
                     )
@@ -102,9 +96,7 @@ impl Fixture {
     }
 
     fn wait_until_receiving(&self, server: usize) -> anyhow::Result<()> {
-        wait_until("a copy to begin", RECOVERY_LIMIT, || {
-            Ok((self.cluster.metric(server, RECEIVED)? > 0.0).then_some(()))
-        })
+        eventually("a copy to begin", || Ok(self.cluster.metric(server, RECEIVED)? > 0.0))
     }
 
     fn wait_until_victim_has(&self, bytes: &[u8]) -> anyhow::Result<()> {
@@ -114,18 +106,12 @@ impl Fixture {
     }
 }
 
-fn write(client: &mut Connection, offset: u64, data: &[u8]) -> anyhow::Result<()> {
-    client.succeed(Kind::Write, offset, data.len() as u32, data).map(drop)
-}
-
 #[test]
 fn a_copy_that_outlasts_checkpoints_is_made_once() -> anyhow::Result<()> {
     let mut fixture = Fixture::new("checkpoint_log = \"4M\"\nsnapshot_rate = \"2M\"\n", 16)?;
     // Several checkpoints during the copy, but less than the leader keeps, however fast the machine
     // is.
-    wait_until("a level with limits", RECOVERY_LIMIT, || {
-        fixture.cluster.spline(&["cluster", "upgrade"]).map(Some)
-    })?;
+    retry("a level with limits", || fixture.cluster.spline(&["cluster", "upgrade"]))?;
     fixture.cluster.spline(&["volume", "set", "disk", "iops=300"])?;
     let newcomer = fixture.rebuild_under_writes(16, 16 << 10)?;
     assert_eq!(fixture.cluster.metric(newcomer, RECEIVED)?, 16.0);
@@ -156,10 +142,10 @@ fn sealed(version: u64) -> Vec<u8> {
 fn a_replica_that_returns_gets_what_has_changed_even_if_its_checksum_has_not() -> anyhow::Result<()>
 {
     let mut fixture = Fixture::new("checkpoint_log = \"64K\"\n", 8)?;
-    write(&mut fixture.client, PIECE, &sealed(1))?;
+    fixture.client.write(PIECE, &sealed(1))?;
     fixture.wait_until_victim_has(&sealed(1))?;
     fixture.checkpoints(0..3, 2.0)?;
-    fixture.leave_behind(|client| write(client, PIECE, &sealed(2)))?;
+    fixture.leave_behind(|client| client.write(PIECE, &sealed(2)))?;
     fixture.cluster.chunkservers[VICTIM].start()?;
     fixture.wait_until_victim_has(&sealed(2))?;
     assert_eq!(fixture.cluster.metric(VICTIM, RECEIVED)?, 2.0, "the other pieces have not changed");
@@ -175,7 +161,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     // While another one is down, the victim has logged every write that is answered.
     fixture.cluster.chunkservers[0].kill9()?;
     for first in [0, 16] {
-        write(&mut fixture.client, first * block::BYTES as u64, &large(first))?;
+        fixture.client.write(first * block::BYTES as u64, &large(first))?;
     }
     fixture.cluster.chunkservers[VICTIM].kill9()?;
     fixture.cluster.chunkservers[1].kill9()?;
@@ -185,9 +171,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     }
     // Alone, it applies nothing.
     fixture.cluster.chunkservers[VICTIM].start()?;
-    wait_until("the victim to serve", RECOVERY_LIMIT, || {
-        fixture.cluster.metrics_page(VICTIM).map(Some)
-    })?;
+    retry("the victim to serve", || fixture.cluster.metrics_page(VICTIM))?;
     if is_running {
         damage(&fixture.cluster, VICTIM, 3)?;
     }
@@ -196,9 +180,7 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
     let mut newcomer = VICTIM;
     if is_running {
         newcomer = fixture.cluster.add_chunkserver(None)?;
-        wait_until("the newcomer to serve", RECOVERY_LIMIT, || {
-            fixture.cluster.metrics_page(newcomer).map(Some)
-        })?;
+        retry("the newcomer to serve", || fixture.cluster.metrics_page(newcomer))?;
     }
     (0..VICTIM).try_for_each(|server| fixture.cluster.chunkservers[server].start())?;
 
@@ -239,17 +221,11 @@ mod system {
         let fills_up = fixture.cluster.add_chunkserver(Some(disk.path().join("data")))?;
         fixture.wait_until_receiving(fills_up)?;
         disk.fill()?;
-        wait_until("the newcomer to be full", RECOVERY_LIMIT, || {
-            Ok(fixture
-                .cluster
-                .status()?
-                .server(fills_up)
-                .is_some_and(|server| server.full)
-                .then_some(()))
+        eventually("the newcomer to be full", || {
+            Ok(fixture.cluster.status()?.server(fills_up).is_some_and(|server| server.full))
         })?;
         let last = fixture.cluster.add_chunkserver(None)?;
-        write(&mut fixture.client, 200 * PIECE, &block::fill(1, 1))
-            .context("the members have room")?;
+        fixture.client.write(200 * PIECE, &block::fill(1, 1)).context("the members have room")?;
         wait_until_refilled(&fixture.cluster, last, before)
     }
 }

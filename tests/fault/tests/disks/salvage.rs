@@ -2,15 +2,15 @@
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use spline_fault::block;
 use spline_fault::nvme_load;
 use spline_fault::operator::{
     ensure_refused, forget, insist, list, pull_disk, stop, wait_for_warning, wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_fault::{block, eventually, retry};
+use spline_harness::nbd::Connection;
 use spline_harness::nvme::{Command, INACCESSIBLE};
-use spline_harness::{Cluster, Export, Process, Shape, wait_until};
+use spline_harness::{Cluster, Export, Process, Shape, ensure_error};
 
 /// Distance between the blocks of a [`Disk`]: a chunk, so that each is in another copyset.
 const STRIDE: u64 = 16 << 20;
@@ -42,7 +42,7 @@ impl Disk {
 
     fn write(&mut self, number: u64, version: u64) -> anyhow::Result<()> {
         let data = block::fill(number, version);
-        self.client.succeed(Kind::Write, number * STRIDE, data.len() as u32, &data).map(drop)
+        self.client.write(number * STRIDE, &data)
     }
 
     pub(crate) fn write_all(&mut self, version: u64) -> anyhow::Result<()> {
@@ -51,8 +51,7 @@ impl Disk {
 
     pub(crate) fn ensure_has(&mut self, version: u64) -> anyhow::Result<()> {
         for number in 0..BLOCKS {
-            let data =
-                self.client.succeed(Kind::Read, number * STRIDE, block::BYTES as u32, &[])?;
+            let data = self.client.read(number * STRIDE, block::BYTES as u32)?;
             let found = block::read(number, &data).map_err(anyhow::Error::msg)?;
             ensure!(found == version, "block={number} version={found} expected={version}");
         }
@@ -71,30 +70,30 @@ pub(crate) fn start() -> anyhow::Result<Cluster> {
 }
 
 fn wait_until_all_have_closed_volumes(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("all replicas to have the closed volumes", RECOVERY_LIMIT, || {
+    eventually("all replicas to have the closed volumes", || {
         let status = cluster.spline(&["cluster", "status"])?;
         let mut all = list(&status["chunkservers"]).iter();
-        Ok(all.all(|server| server["has_closed_volumes"] == true).then_some(()))
+        Ok(all.all(|server| server["has_closed_volumes"] == true))
     })
 }
 
 fn wait_for_health(cluster: &Cluster, volume: &str, health: &str) -> anyhow::Result<()> {
-    wait_until("the health of a volume", RECOVERY_LIMIT, || {
+    retry("the health of a volume", || {
         let info = cluster.spline(&["volume", "info", volume])?;
         ensure!(info["health"] == health, "{info}");
-        Ok(Some(()))
+        Ok(())
     })
 }
 
 fn wait_until_only_volumes_use_space(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("the chunks of the purged volume to be freed", RECOVERY_LIMIT, || {
+    retry("the chunks of the purged volume to be freed", || {
         let (pools, volumes) = (cluster.spline(&["df"])?, cluster.spline(&["volume", "ls"])?);
         let stored: u64 = list(&volumes).iter().filter_map(|it| it["bytes_stored"].as_u64()).sum();
         ensure!(
             pools[0]["complete"] == true && pools[0]["used_bytes"] == stored,
             "{pools} {volumes}"
         );
-        Ok(Some(()))
+        Ok(())
     })
 }
 
@@ -145,10 +144,10 @@ fn a_lagging_survivor_goes_on_and_each_volume_gets_its_verdict() -> anyhow::Resu
     ensure_refused(&cluster, &["cluster", "salvage", &lost[0].to_string()], "within a minute")?;
     let advice =
         format!("spline cluster salvage {} {}", lost[0].min(lost[1]), lost[0].max(lost[1]));
-    wait_until("both chunkservers to be named", RECOVERY_LIMIT, || {
+    retry("both chunkservers to be named", || {
         let warning = wait_for_warning(&cluster, "unavailable")?;
         ensure!(warning["text"].as_str().is_some_and(|text| text.ends_with(&advice)), "{warning}");
-        Ok(Some(()))
+        Ok(())
     })?;
     insist(&cluster, &["cluster", "rm", &lost[0].to_string(), "--lost"])?;
     for what in [&lost[1].to_string(), "zone=z3"] {
@@ -242,8 +241,7 @@ fn copysets_without_a_replica_begin_empty() -> anyhow::Result<()> {
     (0..3).try_for_each(|at| pull_disk(&mut cluster, at))?;
 
     let salvage = give_up(&cluster, &lost)?;
-    let refused = run(&cluster, &salvage, &["--yes"]).expect_err("there is no disk");
-    ensure!(format!("{refused:#}").contains("add a disk first"), "{refused:#}");
+    ensure_error(run(&cluster, &salvage, &["--yes"]), "add a disk first")?;
     let newcomer = cluster.add_chunkserver_in(1, "")?;
     let done = run(&cluster, &salvage, &["--yes"])?;
     ensure!(verdicts(&done) == json!({"copy": "lost", "old": "lost"}), "{done}");

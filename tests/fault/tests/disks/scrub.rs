@@ -2,9 +2,9 @@
 //! has lost writes. What it can not put right is a warning of the cluster.
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, retry};
 use spline_harness::{Cluster, metrics, ports, wait_until};
 use std::fs;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ fn serve_metrics(cluster: &mut Cluster) -> anyhow::Result<SocketAddr> {
 fn warns_of(cluster: &Cluster, metrics: SocketAddr, kinds: &[&str]) -> anyhow::Result<()> {
     // Reports from before what the test has just done prove nothing.
     cluster.wait_for_heartbeats()?;
-    wait_until("the warnings", RECOVERY_LIMIT, || {
+    retry("the warnings", || {
         let status = cluster.spline(&["cluster", "status"])?;
         let warnings = status["warnings"].as_array().context("warnings")?;
         for kind in ["damaged", "differing"] {
@@ -62,7 +62,7 @@ fn warns_of(cluster: &Cluster, metrics: SocketAddr, kinds: &[&str]) -> anyhow::R
             let gauge = metrics::sum(metrics, &format!("spline_mds_warnings{{kind=\"{kind}\"}}"))?;
             ensure!((gauge == 1.0) == warning.is_some(), "kind={kind} gauge={gauge}");
         }
-        Ok(Some(()))
+        Ok(())
     })
 }
 
@@ -92,9 +92,10 @@ fn at_rest() -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-fn leaves_the_cache_alone() -> anyhow::Result<()> {
+#[test]
+fn a_check_keeps_no_checksums_in_memory() -> anyhow::Result<()> {
     let cluster = at_rest()?;
-    wait_until("a check", RECOVERY_LIMIT, || cluster.spline(&["cluster", "scrub"]).map(Some))?;
+    retry("a check", || cluster.spline(&["cluster", "scrub"]))?;
     cluster.wait_for_heartbeats()?;
     for server in 0..3 {
         ensure!(cluster.metric(server, "spline_chunkserver_scrubbed_bytes")? > 0.0);
@@ -104,7 +105,8 @@ fn leaves_the_cache_alone() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn warns_of_lasting_damage() -> anyhow::Result<()> {
+#[test]
+fn damage_that_can_not_be_repaired_is_a_warning_until_a_check_is_clean() -> anyhow::Result<()> {
     let mut cluster = at_rest()?;
     (0..3).try_for_each(|server| damage(&cluster, server, 5))?;
     change_rate(&mut cluster, 0, "0", "8M")?;
@@ -112,9 +114,7 @@ fn warns_of_lasting_damage() -> anyhow::Result<()> {
     warns_of(&cluster, metrics, &["damaged"]).context("found in the background")?;
     change_rate(&mut cluster, 0, "8M", "0")?;
     cluster.create_volume("other", "1G")?;
-    wait_until("a check", RECOVERY_LIMIT, || {
-        cluster.spline(&["cluster", "scrub", "other"]).map(Some)
-    })?;
+    retry("a check", || cluster.spline(&["cluster", "scrub", "other"]))?;
     warns_of(&cluster, metrics, &["damaged"])
         .context("after a restart and a check of something else")?;
     let export = cluster.export("disk", false)?;
@@ -124,7 +124,8 @@ fn warns_of_lasting_damage() -> anyhow::Result<()> {
     warns_of(&cluster, metrics, &[])
 }
 
-fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
+#[test]
+fn damage_and_lost_writes_are_found() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     let metrics = serve_metrics(&mut cluster)?;
     for volume in ["disk", "other"] {
@@ -199,11 +200,6 @@ fn finds_damage_and_lost_writes() -> anyhow::Result<()> {
 }
 
 #[test]
-fn damage_and_lost_writes_are_found() {
-    finds_damage_and_lost_writes().expect("all is found");
-}
-
-#[test]
 fn checksums_that_were_lost_with_their_log_are_repaired() -> anyhow::Result<()> {
     let mut cluster = at_rest()?;
     cluster.chunkservers[0].terminate(RECOVERY_LIMIT)?;
@@ -217,14 +213,4 @@ fn checksums_that_were_lost_with_their_log_are_repaired() -> anyhow::Result<()> 
     let repaired = cluster.metric(0, "spline_chunkserver_blocks_mended")?;
     ensure!(repaired == BLOCKS as f64, "repaired={repaired}");
     Ok(())
-}
-
-#[test]
-fn damage_that_can_not_be_repaired_is_a_warning_until_a_check_is_clean() {
-    warns_of_lasting_damage().expect("warns");
-}
-
-#[test]
-fn a_check_keeps_no_checksums_in_memory() {
-    leaves_the_cache_alone().expect("keeps none");
 }

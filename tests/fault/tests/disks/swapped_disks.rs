@@ -3,9 +3,9 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::{Cluster, Process, wait_until};
+use spline_fault::workload::{RECOVERY_LIMIT, Workload, verify};
+use spline_fault::{eventually, retry};
+use spline_harness::{Cluster, Process};
 use std::fs;
 use std::path::Path;
 
@@ -24,14 +24,6 @@ fn refuses_to_start(chunkserver: &mut Process) -> anyhow::Result<String> {
     Ok(chunkserver.log_tail())
 }
 
-fn said(chunkserver: &Process, what: &str) -> anyhow::Result<()> {
-    wait_until("a line in a log", RECOVERY_LIMIT, || {
-        let log = chunkserver.log()?;
-        ensure!(log.contains(what), "{}", chunkserver.log_tail());
-        Ok(Some(()))
-    })
-}
-
 /// The number of replicas in a data directory.
 fn replicas(dir: &Path) -> anyhow::Result<usize> {
     Ok(fs::read_dir(dir.join("copysets"))?
@@ -40,10 +32,11 @@ fn replicas(dir: &Path) -> anyhow::Result<usize> {
         .count())
 }
 
-fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
+#[test]
+fn disks_and_addresses_that_are_mixed_up_lose_nothing() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     let export = cluster.serve("disk", "1G")?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let id = cluster.status()?.server(VICTIM).context("server")?.id;
     let (dir, away) = (cluster.data_dir(VICTIM), cluster.dir().join("away"));
@@ -61,7 +54,8 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     fs::rename(&dir, &away)?;
     fs::create_dir(&dir)?;
     cluster.chunkservers[VICTIM].start()?;
-    said(&cluster.chunkservers[VICTIM], &format!("chunkserver {id} was at this address"))?;
+    cluster.chunkservers[VICTIM]
+        .wait_for_log(&format!("chunkserver {id} was at this address"), RECOVERY_LIMIT)?;
     let told = cluster.command(&["cluster", "status"])?.output()?;
     let told = String::from_utf8(told.stdout)?;
     ensure!(told.contains("\"waiting\"") && told.contains(&format!("rm {id} --lost")), "{told}");
@@ -81,11 +75,11 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     fs::write(&file, config.replace(&cluster.mds_address().to_string(), &address))?;
     let before = replicas(&dir)?;
     cluster.chunkservers[VICTIM].start()?;
-    wait_until("heartbeats to be refused", RECOVERY_LIMIT, || {
+    eventually("heartbeats to be refused", || {
         let failures = cluster.metric(VICTIM, "spline_chunkserver_heartbeat_failures_total")?;
-        Ok((failures >= HEARTBEATS).then_some(()))
+        Ok(failures >= HEARTBEATS)
     })?;
-    said(&cluster.chunkservers[VICTIM], "another cluster")?;
+    cluster.chunkservers[VICTIM].wait_for_log("another cluster", RECOVERY_LIMIT)?;
     ensure!(
         before > 0 && replicas(&dir)? == before,
         "replicas={} before={before}",
@@ -108,29 +102,23 @@ fn what_comes_back_is_taken_back() -> anyhow::Result<()> {
     cluster.chunkservers[VICTIM].kill9()?;
     fs::remove_dir_all(dir.join("copysets/1"))?;
     cluster.chunkservers[VICTIM].start()?;
-    wait_until("the replica to be made anew", RECOVERY_LIMIT, || {
-        Ok(dir.join("copysets/1.1/checkpoint").exists().then_some(()))
-    })?;
-    wait_until("every copyset to be whole", RECOVERY_LIMIT, || {
-        Ok(Some(cluster.spline(&["cluster", "status", "--wait", "30"]).map(drop)?))
+    eventually("the replica to be made anew", || Ok(dir.join("copysets/1.1/checkpoint").exists()))?;
+    retry("every copyset to be whole", || {
+        cluster.spline(&["cluster", "status", "--wait", "30"]).map(drop)
     })?;
     workload.wait_for_progress(PROGRESS)?;
     let mut history = workload.finish()?;
     verify(&export.socket, "disk", &mut history)
 }
 
-#[test]
-fn disks_and_addresses_that_are_mixed_up_lose_nothing() {
-    what_comes_back_is_taken_back().expect("nothing is lost");
-}
-
 /// In raft, a voter accepts every candidate whose log is not older than its own, and an empty log
 /// is older than any other. So an empty disk at the address of a chunkserver with the newest writes
 /// must not help to elect one that lacks them.
-fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
+#[test]
+fn an_empty_disk_does_not_vote_in_place_of_the_one_before_it() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     let export = cluster.serve("disk", "1G")?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let (bystander, behind) = (0, 2);
     cluster.chunkservers[behind].kill9()?;
@@ -142,20 +130,20 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     fs::rename(&dir, &away)?;
     fs::create_dir(&dir)?;
     replace_disk(&mut cluster, VICTIM, before)?;
-    wait_until("the new disk to have replicas", RECOVERY_LIMIT, || {
-        Ok((cluster.metric(VICTIM, "spline_chunkserver_copysets")? > 0.0).then_some(()))
+    eventually("the new disk to have replicas", || {
+        Ok(cluster.metric(VICTIM, "spline_chunkserver_copysets")? > 0.0)
     })?;
 
     cluster.mds.kill9()?;
     cluster.chunkservers[bystander].kill9()?;
     cluster.chunkservers[behind].start()?;
-    wait_until("the one that is behind to have asked for votes", RECOVERY_LIMIT, || {
+    eventually("the one that is behind to have asked for votes", || {
         let refused =
             cluster.metric(VICTIM, "spline_chunkserver_refused_connections_total").unwrap_or(0.0);
         let elections = cluster.metric(behind, "spline_raft_elections_total")?;
         // Each heartbeat updates the number of copysets that it leads.
         let heartbeats = cluster.metric(behind, "spline_chunkserver_heartbeat_failures_total")?;
-        Ok(((refused >= 5.0 || elections >= 5.0) && heartbeats >= 8.0).then_some(()))
+        Ok((refused >= 5.0 || elections >= 5.0) && heartbeats >= 8.0)
     })?;
     let leads = cluster.metric(behind, "spline_chunkserver_leaders")?;
     ensure!(leads == 0.0, "it leads without writes that were acknowledged: copysets={leads}");
@@ -170,19 +158,14 @@ fn a_new_disk_does_not_vote_for_the_old_one() -> anyhow::Result<()> {
     fs::rename(&dir, cluster.dir().join("new"))?;
     fs::rename(&away, &dir)?;
     cluster.chunkservers[VICTIM].start()?;
-    wait_until("the old disk to be taken back", RECOVERY_LIMIT, || {
+    retry("the old disk to be taken back", || {
         let status = cluster.status()?;
         let state =
             status.servers.iter().find(|server| server.id == before).map(|server| &*server.state);
         ensure!(state == Some("up"), "{:?}", status.servers);
-        Ok(Some(()))
+        Ok(())
     })?;
     workload.wait_for_progress(PROGRESS)?;
     let mut history = workload.finish()?;
     verify(&export.socket, "disk", &mut history)
-}
-
-#[test]
-fn an_empty_disk_does_not_vote_in_place_of_the_one_before_it() {
-    a_new_disk_does_not_vote_for_the_old_one().expect("nobody leads without the newest writes");
 }

@@ -2,14 +2,14 @@
 //! `cluster status` says what to do.
 
 use anyhow::{Context, ensure};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::{Cluster, Shape, wait_until};
+use spline_fault::retry;
+use spline_fault::workload::{Workload, verify};
+use spline_harness::{Cluster, Shape};
 
 #[test]
 fn a_wrong_address_costs_a_replica_and_not_the_guests() -> anyhow::Result<()> {
     let cluster = Cluster::start_as(&Shape { astray: true, ..Shape::default() })?;
-    wait_until("cluster status to say so", RECOVERY_LIMIT, || {
+    retry("cluster status to say so", || {
         let status = cluster.spline(&["cluster", "status"])?;
         let said = status["warnings"].to_string();
         ensure!(said.contains("out_of_reach") && said.contains("set advertise"), "{status}");
@@ -21,10 +21,10 @@ fn a_wrong_address_costs_a_replica_and_not_the_guests() -> anyhow::Result<()> {
         );
         ensure!(status["writes"] == "go_on", "{status}");
         ensure!(cluster.metric(1, "spline_raft_peers_lost")? == 1.0, "only one is missed");
-        Ok(Some(()))
+        Ok(())
     })?;
     let export = cluster.serve("disk", "1G")?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(600)?;
     verify(&export.socket, "disk", &mut workload.finish()?)
 }

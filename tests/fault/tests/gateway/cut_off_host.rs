@@ -4,11 +4,11 @@
 
 use anyhow::{Context, ensure};
 use spline_client::{ClientConfig, ClusterClient, SessionOptions};
-use spline_fault::block;
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::wait::join;
+use spline_fault::{block, eventually, retry};
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
-use spline_harness::{Cluster, Export, Process, Shape, wait_until};
+use spline_harness::{Cluster, Export, Process, Shape, ensure_contains};
 
 /// Every volume has four segments. The first host never allocates two of them.
 const SIZE: &str = "4G";
@@ -27,11 +27,10 @@ struct Client {
 impl Client {
     /// With `written`, writes once first, so that the volume has a segment.
     fn new(cluster: &Cluster, volume: &str, written: bool) -> anyhow::Result<Self> {
-        cluster.create_volume(volume, SIZE)?;
-        let export = cluster.export(volume, false)?;
+        let export = cluster.serve(volume, SIZE)?;
         let mut connection = export.connect()?;
         if written {
-            connection.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(OLD, 1))?;
+            connection.write(0, &block::fill(OLD, 1))?;
         }
         let (sender, receiver) = connection.split()?;
         Ok(Self { sender, receiver: Some(receiver), _export: export })
@@ -53,8 +52,7 @@ impl Client {
             }
             anyhow::Ok((receiver, errno, data))
         });
-        wait_until("an answer", RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
-        let (receiver, errno, data) = thread.join().map_err(|_| anyhow::anyhow!("panicked"))??;
+        let (receiver, errno, data) = join("an answer", thread)?;
         self.receiver = Some(receiver);
         Ok((errno, block::read(number, &data).map_err(anyhow::Error::msg)?))
     }
@@ -86,7 +84,8 @@ fn told_meanwhile(gateway: &Process) -> anyhow::Result<usize> {
     Ok(gateway.log()?.matches("older sessions are shut out, beside what is served").count())
 }
 
-fn another_host_opens() -> anyhow::Result<()> {
+#[test]
+fn its_clients_get_errors_as_soon_as_another_host_serves() -> anyhow::Result<()> {
     let cluster = Cluster::start_as(&Shape { lease: "3s", wired: true, ..Shape::default() })?;
     let (mut other, other_socket) = cluster.second_gateway()?;
     let there = cluster.dir().join("other");
@@ -103,7 +102,7 @@ fn another_host_opens() -> anyhow::Result<()> {
     };
     let write = |connection: &mut Connection| {
         let data = block::fill(NEW, 3);
-        connection.succeed(Kind::Write, NEW * data.len() as u64, data.len() as u32, &data)
+        connection.write(NEW * data.len() as u64, &data)
     };
     let (mut forced, mut forced_reader) = (client("forced", true)?, client("forced-hole", true)?);
     let (mut writer, mut reader) = (client("writer", true)?, client("reader", true)?);
@@ -141,16 +140,14 @@ fn another_host_opens() -> anyhow::Result<()> {
     // and the first host's ends soon.
     has_it_unheard(&cluster, "unheard")?;
     let _unheard = open("unheard", false)?;
-    wait_until("an error where no other host has been", RECOVERY_LIMIT, || {
-        Ok((unheard.call(Kind::Write, OLD)?.0 == ESHUTDOWN).then_some(()))
+    eventually("an error where no other host has been", || {
+        Ok(unheard.call(Kind::Write, OLD)?.0 == ESHUTDOWN)
     })?;
     // It also does not matter which build opened the session that a nebd resumes.
     other.kill9()?;
     let before = told_meanwhile(&other)?;
     other.start()?;
-    wait_until("copysets to hear of a resumed session", RECOVERY_LIMIT, || {
-        Ok((told_meanwhile(&other)? > before).then_some(()))
-    })?;
+    eventually("copysets to hear of a resumed session", || Ok(told_meanwhile(&other)? > before))?;
 
     // No other gateway opens this volume, so it does not matter that its lease has expired long
     // ago.
@@ -179,14 +176,10 @@ fn another_host_opens() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn its_clients_get_errors_as_soon_as_another_host_serves() {
-    another_host_opens().expect("one writer");
-}
-
 /// The gateway is killed, so its volume is not closed. Two of three chunkservers are down when it
 /// is opened again.
-fn copysets_without_a_majority() -> anyhow::Result<()> {
+#[test]
+fn an_open_names_the_copysets_that_it_waits_for() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     drop(Client::new(&cluster, "disk", true)?);
     drop(Client::new(&cluster, "forced", true)?);
@@ -199,14 +192,10 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
     let opening = std::thread::spawn(move || Export::start(&dir, &socket, "disk", false));
 
     let log = cluster.dir().join("again/nebd-disk.log");
-    wait_until("nebd to say what it waits for", RECOVERY_LIMIT, || {
+    retry("nebd to say what it waits for", || {
         let said = std::fs::read_to_string(&log)?;
-        ensure!(
-            said.contains("see spline cluster status --copysets; ")
-                && said.contains("volume=disk copysets="),
-            "{said}"
-        );
-        Ok(Some(()))
+        ensure_contains(&said, "see spline cluster status --copysets; ")?;
+        ensure_contains(&said, "volume=disk copysets=")
     })?;
     ensure!(!opening.is_finished(), "serves though the session before may still write");
 
@@ -216,13 +205,8 @@ fn copysets_without_a_majority() -> anyhow::Result<()> {
     let export = opening.join().map_err(|_| anyhow::anyhow!("panicked"))??;
     for (export, volume) in [(export, "disk"), (forced, "forced")] {
         let mut client = export.connect()?;
-        let seen = client.succeed(Kind::Read, 0, block::BYTES as u32, &[])?;
+        let seen = client.read(0, block::BYTES as u32)?;
         ensure!(block::read(OLD, &seen) == Ok(1), "the first write is there: volume={volume}");
     }
     Ok(())
-}
-
-#[test]
-fn an_open_names_the_copysets_that_it_waits_for() {
-    copysets_without_a_majority().expect("waits, says why, and serves in the end");
 }

@@ -3,15 +3,18 @@
 //! an effect (`no_late_duplicate`), neither on a disk nor in a guest's memory.
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::broken::build;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
-use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
+use spline_fault::wait::join;
+use spline_fault::workload::{self, EXPORT_BYTES, PROGRESS, RECOVERY_LIMIT};
+use spline_fault::{block, eventually};
 use spline_harness::nbd::errno::ESHUTDOWN;
-use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
+use spline_harness::nbd::{Connection, Receiver};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Export, Process, Rig, Shape, binaries, ports, rounds, wait_until};
+use spline_harness::{
+    Cluster, Export, Process, Rig, Shape, binaries, ensure_contains, ports, rounds,
+};
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,16 +27,10 @@ const TAKEN: [u64; 4] = [1, 2, 3, 4];
 /// Blocks whose writes arrive while the gateway is suspended.
 const WAITING: [u64; 4] = [5, 6, 7, 8];
 const BLOCKS: u64 = 9;
-/// Answers that a guest gets before and after.
-const PROGRESS: u64 = 100;
 
 /// How long the old gateway stays suspended after the newer writes were answered.
 fn sleep() -> Duration {
     Duration::from_secs(if rounds(1) > 1 { 60 } else { 2 })
-}
-
-fn offset(number: u64) -> u64 {
-    number * block::BYTES as u64
 }
 
 fn write_all(client: &mut Connection, version: u64) -> anyhow::Result<()> {
@@ -48,19 +45,13 @@ fn show(client: &mut Connection, version: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn send(sender: &mut Sender, number: u64, version: u64) -> anyhow::Result<()> {
-    let data = block::fill(number, version);
-    sender.send(Kind::Write, number, offset(number), data.len() as u32, &data)
-}
-
 /// The error numbers of the next `count` answers.
 fn answers(mut receiver: Receiver, count: usize) -> anyhow::Result<Vec<u32>> {
     let thread = std::thread::spawn(move || {
         let errors = (0..count).map(|_| Ok(receiver.reply()?.context("connection ended")?.errno));
         errors.collect::<anyhow::Result<Vec<u32>>>()
     });
-    wait_until("answers", RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
-    thread.join().map_err(|_| anyhow::anyhow!("panicked"))?
+    join("answers", thread)
 }
 
 /// A volume with version 1 in all blocks. Its gateway is suspended while writes of version 2 are in
@@ -82,11 +73,11 @@ impl Fixture {
         write_all(&mut client, 1)?;
         let (mut sender, receiver) = client.split()?;
         cluster.hold().arm(&block::fill(HELD, 2)[..256]);
-        send(&mut sender, HELD, 2)?;
+        block::send(&mut sender, HELD, 2)?;
         cluster.hold().wait_until_held(RECOVERY_LIMIT)?;
-        taken.iter().try_for_each(|number| send(&mut sender, *number, 2))?;
+        taken.iter().try_for_each(|number| block::send(&mut sender, *number, 2))?;
         cluster.gateway.stop()?;
-        WAITING.iter().try_for_each(|number| send(&mut sender, *number, 2))?;
+        WAITING.iter().try_for_each(|number| block::send(&mut sender, *number, 2))?;
         Ok(Self { cluster, export, receiver, sent: 1 + taken.len() + WAITING.len() })
     }
 }
@@ -98,9 +89,7 @@ fn wake(cluster: &Cluster) -> anyhow::Result<()> {
     let refused = cluster.metric_of_all(REFUSED);
     cluster.hold().release();
     cluster.gateway.cont()?;
-    wait_until("the late writes to be refused", RECOVERY_LIMIT, || {
-        Ok((cluster.metric_of_all(REFUSED) > refused).then_some(()))
-    })
+    eventually("the late writes to be refused", || Ok(cluster.metric_of_all(REFUSED) > refused))
 }
 
 /// Checks that the content of the blocks does not change, after each chunkserver was down once.
@@ -125,23 +114,22 @@ fn process_again(cluster: &Cluster) -> anyhow::Result<Process> {
 fn replace_by_hand(cluster: &Cluster) -> anyhow::Result<Process> {
     let mut again = process_again(cluster)?;
     again.start()?;
-    wait_until("the second process to end", RECOVERY_LIMIT, || {
-        Ok((!again.is_running()?).then_some(()))
-    })?;
+    eventually("the second process to end", || Ok(!again.is_running()?))?;
     ensure!(again.log()?.contains("another gateway runs with link_socket"), "{}", again.log_tail());
     for left in ["gateway.sock", "gateway.sock.lock"] {
         std::fs::remove_file(cluster.dir().join(left))?;
     }
     again.start()?;
-    wait_until("the second process to serve", RECOVERY_LIMIT, || {
+    eventually("the second process to serve", || {
         again.assert_running()?;
-        Ok(again.log()?.contains("gateway serves").then_some(()))
+        Ok(again.log()?.contains("gateway serves"))
     })?;
     ensure!(cluster.gateway.cut(&cluster.gateway_socket())? > 0, "links");
     Ok(again)
 }
 
-fn replaced_by_hand() -> anyhow::Result<()> {
+#[test]
+fn a_frozen_gateway_that_was_replaced() -> anyhow::Result<()> {
     let Fixture { mut cluster, export, receiver, sent } = Fixture::new(&TAKEN)?;
     let _again = replace_by_hand(&cluster)?;
     ensure!(answers(receiver, sent)? == vec![0; sent], "every write is answered");
@@ -151,13 +139,9 @@ fn replaced_by_hand() -> anyhow::Result<()> {
     stays(&mut cluster, &mut client, 3)
 }
 
-#[test]
-fn a_frozen_gateway_that_was_replaced() {
-    replaced_by_hand().expect("nothing of the old one lands");
-}
-
 /// The guest keeps using the memory that contains the requests of the suspended gateway.
-fn replaced_under_a_guest() -> anyhow::Result<()> {
+#[test]
+fn a_frozen_gateway_that_has_requests_in_a_guests_memory() -> anyhow::Result<()> {
     let rig = Rig::cluster()?;
     let volume = rig.create("disk", EXPORT_BYTES)?;
     let export = rig.export_to_guest(&volume, DeviceOptions::default())?;
@@ -166,29 +150,22 @@ fn replaced_under_a_guest() -> anyhow::Result<()> {
     rig.gateway().stop()?;
     let closed = |log: &str| log.matches("link is closed").count();
     let before = closed(&rig.gateway().log()?);
-    let Rig::Cluster(cluster) = &rig else { unreachable!("made above") };
-    let _again = replace_by_hand(cluster)?;
+    let _again = replace_by_hand(rig.as_cluster())?;
     load.wait_for_progress(PROGRESS)?;
     std::thread::sleep(sleep());
     rig.gateway().cont()?;
-    wait_until("the old one to have let go of its links", RECOVERY_LIMIT, || {
-        Ok((closed(&rig.gateway().log()?) > before).then_some(()))
+    eventually("the old one to have let go of its links", || {
+        Ok(closed(&rig.gateway().log()?) > before)
     })?;
-    load.wait_for_progress(PROGRESS)?;
-    load.finish().map(drop)
+    load.finish_after(PROGRESS)
 }
 
 #[test]
-fn a_frozen_gateway_that_has_requests_in_a_guests_memory() {
-    replaced_under_a_guest().expect("nothing of the old one lands in it");
-}
-
-fn lease_runs_out() -> anyhow::Result<()> {
+fn a_gateway_that_was_frozen_beyond_its_lease() -> anyhow::Result<()> {
     // Ignore requests that may have been answered before the suspension.
     let Fixture { mut cluster, receiver, sent, export: _first } = Fixture::new(&[])?;
     let (_other, socket) = cluster.second_gateway()?;
-    let said = Export::refused(cluster.dir(), &socket, "disk")?;
-    ensure!(said.contains("open on another gateway"), "{said}");
+    ensure_contains(&Export::refused(cluster.dir(), &socket, "disk")?, "open on another gateway")?;
     cluster.wait_until_lease_is_over("disk")?;
     let dir = cluster.dir().join("other");
     std::fs::create_dir(&dir)?;
@@ -199,11 +176,6 @@ fn lease_runs_out() -> anyhow::Result<()> {
     wake(&cluster)?;
     ensure!(answers(receiver, sent)? == vec![ESHUTDOWN; sent], "the session is over");
     stays(&mut cluster, &mut client, 3)
-}
-
-#[test]
-fn a_gateway_that_was_frozen_beyond_its_lease() {
-    lease_runs_out().expect("nothing of the old one lands");
 }
 
 /// The old process of an upgrade is suspended just after it has handed over its session, and
@@ -217,7 +189,7 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     if let Rig::Cluster(cluster) = &rig {
         cluster.hold().arm(&block::fill(HELD, 2)[..256]);
     }
-    (0..BLOCKS).try_for_each(|number| send(&mut sender, number, 2))?;
+    (0..BLOCKS).try_for_each(|number| block::send(&mut sender, number, 2))?;
     if let Rig::Cluster(cluster) = &rig {
         cluster.hold().wait_until_held(RECOVERY_LIMIT)?;
     }
@@ -228,8 +200,8 @@ fn in_the_middle_of_an_upgrade(mut rig: Rig) -> anyhow::Result<()> {
     let upgrading = rig.begin_upgrade(Some(&binary))?;
     ensure!(answers(receiver, BLOCKS as usize)? == vec![0; BLOCKS as usize], "the new one answers");
     let old = rig.gateway().id().context("an old process")?;
-    wait_until("the old process to be frozen", RECOVERY_LIMIT, || {
-        Ok(std::fs::read_to_string(format!("/proc/{old}/stat"))?.contains(") T ").then_some(()))
+    eventually("the old process to be frozen", || {
+        Ok(std::fs::read_to_string(format!("/proc/{old}/stat"))?.contains(") T "))
     })?;
 
     let mut client = export.connect()?;
@@ -261,14 +233,15 @@ fn an_old_process_that_is_frozen_in_the_middle_of_its_upgrade() {
 
 /// A file has no sessions. Its lock keeps a second gateway away for as long as the first one might
 /// continue.
-fn of_a_file() -> anyhow::Result<()> {
+#[test]
+fn a_frozen_gateway_keeps_its_file_locked() -> anyhow::Result<()> {
     let mut rig = Rig::file_unlent()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let mut client = export.connect()?;
     write_all(&mut client, 1)?;
     let (mut sender, _receiver) = client.split()?;
     rig.gateway().stop()?;
-    (0..BLOCKS).try_for_each(|number| send(&mut sender, number, 2))?;
+    (0..BLOCKS).try_for_each(|number| block::send(&mut sender, number, 2))?;
 
     let dir = rig.dir().join("other");
     std::fs::create_dir(&dir)?;
@@ -284,9 +257,9 @@ fn of_a_file() -> anyhow::Result<()> {
     let mut other =
         Process::new("gateway-other", binaries::find("spline-gateway")?, arguments, &dir);
     other.start()?;
-    wait_until("the other gateway to serve", RECOVERY_LIMIT, || {
+    eventually("the other gateway to serve", || {
         other.assert_running()?;
-        Ok(other.log()?.contains("gateway serves").then_some(()))
+        Ok(other.log()?.contains("gateway serves"))
     })?;
     let said = Export::refused(&dir, &socket, &export.volume)?;
     ensure!(said.contains("file is in use by another process"), "{said}");
@@ -297,9 +270,4 @@ fn of_a_file() -> anyhow::Result<()> {
     show(&mut client, 1)?;
     write_all(&mut client, 3)?;
     show(&mut client, 3)
-}
-
-#[test]
-fn a_frozen_gateway_keeps_its_file_locked() {
-    of_a_file().expect("the lock holds");
 }

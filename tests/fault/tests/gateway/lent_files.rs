@@ -3,12 +3,13 @@
 
 use anyhow::{Context, ensure};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use spline_fault::eventually;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::nbd::{Kind, errno};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Export, Rig, Tool, rounds, wait_until};
+use spline_harness::{Export, Rig, ensure_contains, rounds, wait_until};
 use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
@@ -32,7 +33,7 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
     let export = rig.serve("other", EXPORT_BYTES)?;
 
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
-    let client = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2);
+    let client = Workload::start(&export, 2);
     let both = || {
         guest.wait_for_progress(PROGRESS)?;
         client.wait_for_progress(PROGRESS)
@@ -46,10 +47,9 @@ fn a_lent_file_is_used_without_its_gateway() -> anyhow::Result<()> {
         both().context("without a gateway")?;
         rig.gateway_mut().start()?;
         // Every thread has its file again, and no other process can get it.
-        wait_until("the gateway to know its files again", RECOVERY_LIMIT, || {
-            Ok((lent_links(&rig).unwrap_or(0) >= 1
+        eventually("the gateway to know its files again", || {
+            Ok(lent_links(&rig).unwrap_or(0) >= 1
                 && rig.gateway_status()?["sessions"][1].is_object())
-            .then_some(()))
         })?;
         let refused = Export::refused(rig.dir(), &rig.gateway_socket(), &volume)?;
         ensure!(refused.contains("already exported for writing"), "{refused}");
@@ -69,21 +69,21 @@ fn a_file_stays_with_a_nebd_that_stood_still_during_an_upgrade() -> anyhow::Resu
     let mut rig = Rig::file()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let mut client = export.connect()?;
-    client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
+    client.write(0, &[7; 4096])?;
     export.nebd.stop()?;
     rig.upgrade(None)?;
     let refused = std::thread::scope(|scope| {
         let (dir, socket) = (rig.dir(), rig.gateway_socket());
         let other = scope.spawn(move || Export::refused(dir, &socket, &export.volume));
-        let waits = wait_until("the other process to wait for the file", RECOVERY_LIMIT, || {
-            Ok((rig.gateway_status()?["sessions"][0]["links"] == 1).then_some(()))
+        let waits = eventually("the other process to wait for the file", || {
+            Ok(rig.gateway_status()?["sessions"][0]["links"] == 1)
         });
         export.nebd.cont()?;
         waits?;
         other.join().map_err(|_| anyhow::anyhow!("panicked"))?
     })?;
     ensure!(refused.contains("already exported for writing"), "{refused}");
-    ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [7; 4096]);
+    ensure!(client.read(0, 4096)? == [7; 4096]);
     Ok(())
 }
 
@@ -92,21 +92,14 @@ fn a_file_that_was_deleted_is_used_until_its_export_ends() -> anyhow::Result<()>
     let mut rig = Rig::file()?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let mut client = export.connect()?;
-    client.succeed(Kind::Write, 0, 4096, &[7; 4096])?;
+    client.write(0, &[7; 4096])?;
     std::fs::remove_file(rig.dir().join("disk.img"))?;
     // Another file with the same name must not be mistaken for it.
     rig.create("disk", EXPORT_BYTES)?;
-    rig.gateway_mut().kill9()?;
-    rig.gateway_mut().start()?;
-    wait_until("nebd to be refused", RECOVERY_LIMIT, || {
-        Ok(export
-            .nebd
-            .log()?
-            .contains("gateway no longer recognises the volume's file")
-            .then_some(()))
-    })?;
-    ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [7; 4096]);
-    client.succeed(Kind::Write, 4096, 4096, &[8; 4096])?;
+    rig.gateway_mut().restart()?;
+    export.nebd.wait_for_log("gateway no longer recognises the volume's file", RECOVERY_LIMIT)?;
+    ensure!(client.read(0, 4096)? == [7; 4096]);
+    client.write(4096, &[8; 4096])?;
     client.succeed(Kind::Flush, 0, 0, &[])?;
     ensure!(
         std::fs::read(rig.dir().join("disk.img"))?.iter().all(|byte| *byte == 0),
@@ -125,7 +118,7 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
     let open = || export.connect();
     let (mut other, content) = (open()?, |at: u64| vec![at as u8 + 1; MIB as usize]);
     for at in 0..READS {
-        other.succeed(Kind::Write, at * MIB, MIB as u32, &content(at))?;
+        other.write(at * MIB, &content(at))?;
     }
 
     let (mut sender, mut receiver) = open()?.split()?;
@@ -133,7 +126,7 @@ fn a_client_that_does_not_read_its_replies_delays_no_other() -> anyhow::Result<(
         sender.send(Kind::Read, at, at * MIB, MIB as u32, &[])?;
     }
     for at in (0..READS).rev() {
-        ensure!(other.succeed(Kind::Read, at * MIB, MIB as u32, &[])? == content(at), "at={at}");
+        ensure!(other.read(at * MIB, MIB as u32)? == content(at), "at={at}");
     }
 
     let mut data = vec![0; MIB as usize];
@@ -175,8 +168,7 @@ fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
     let disk =
         rig.export_to_guest(&format!("file:{}", path.display()), DeviceOptions::default())?;
     let guest = GuestLoad::start(&disk.socket, History::new(BLOCKS), 1);
-    guest.wait_for_progress(10 * PROGRESS)?;
-    guest.finish()?;
+    guest.finish_after(10 * PROGRESS)?;
     let log = disk.nebd.log()?;
     ensure!(log.contains("io_uring is not available") && log.contains("ring=false"), "{log}");
     wait_until("idle threads to end", Duration::from_secs(30), || {
@@ -190,24 +182,7 @@ fn without_io_uring_threads_serve_the_file() -> anyhow::Result<()> {
 
 mod system {
     use super::*;
-
-    /// A loop device over a file.
-    struct Device(String);
-
-    impl Device {
-        fn over(file: &Path) -> anyhow::Result<Self> {
-            let shown = Tool::new("losetup").args(["--find", "--show"]).args([file]).run();
-            Ok(Self(shown.context("this test needs loop devices, as root")?.trim().to_owned()))
-        }
-    }
-
-    impl Drop for Device {
-        fn drop(&mut self) {
-            if let Err(error) = Tool::new("losetup").args(["--detach", &self.0]).run() {
-                eprintln!("can not give a loop device back: {error:#}");
-            }
-        }
-    }
+    use spline_harness::loop_device::AttachedFile;
 
     #[test]
     fn a_read_error_of_the_disk_affects_only_its_range() -> anyhow::Result<()> {
@@ -215,22 +190,20 @@ mod system {
         let backing = dir.path().join("backing.img");
         let file = File::create(&backing)?;
         file.set_len(16 * MIB)?;
-        let device = Device::over(&backing)?;
+        let device = AttachedFile::new(&backing, &[])?;
         let rig = Rig::file_below(Some(Path::new("/dev")), "")?;
-        let export = rig.export(&format!("file:{}", device.0), false)?;
+        let export = rig.export(&format!("file:{}", device.0.display()), false)?;
         let mut client = export.connect()?;
-        client.succeed(Kind::Write, 0, 65_536, &[7; 65_536])?;
+        client.write(0, &[7; 65_536])?;
         client.succeed(Kind::Flush, 0, 0, &[])?;
         file.set_len(MIB)?;
         let (error, _) = client.call(Kind::Read, 8 * MIB, 4096, &[])?;
         ensure!(error == errno::EIO, "errno={error}");
-        ensure!(client.succeed(Kind::Read, 0, 65_536, &[])? == [7; 65_536]);
+        ensure!(client.read(0, 65_536)? == [7; 65_536]);
         let log = export.nebd.log()?;
-        ensure!(
-            log.contains("request to the volume's file failed") && log.contains("what=read"),
-            "{log}"
-        );
+        ensure_contains(&log, "request to the volume's file failed")?;
+        ensure_contains(&log, "what=read")?;
         file.set_len(16 * MIB)?;
-        client.succeed(Kind::Read, 8 * MIB, 4096, &[]).map(drop)
+        client.read(8 * MIB, 4096).map(drop)
     }
 }

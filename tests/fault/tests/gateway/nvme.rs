@@ -2,13 +2,14 @@
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
+use spline_fault::eventually;
 use spline_fault::history::History;
 use spline_fault::nvme_fixture::{OTHER, allow_other, start, until_closed};
 use spline_fault::nvme_load::{self, NvmeLoad, optimized};
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT};
+use spline_harness::Rig;
 use spline_harness::cluster::nvme::signal;
 use spline_harness::nvme::{Command, INACCESSIBLE, Path};
-use spline_harness::{Rig, wait_until};
 use std::io::Write;
 use std::net::TcpStream;
 
@@ -98,7 +99,7 @@ mod soak {
         assert_eq!(new.io.call(write, &mut [9; 512])?.status, INACCESSIBLE);
         ensure!(!new.is_optimized()?, "the first copy may still land");
         cluster.gateway.cont()?;
-        wait_until("access", RECOVERY_LIMIT, || Ok(new.is_optimized()?.then_some(())))?;
+        eventually("access", || new.is_optimized())?;
         assert_eq!(new.io.fetch(read)?, [8; 512], "the retry has not reached the gateway");
 
         cluster.gateway.stop()?;
@@ -131,7 +132,7 @@ mod soak {
 
         let (_gateway, socket) = cluster.second_gateway()?;
         let mut rival = spline_harness::Export::start_by_force(cluster.dir(), &socket, "vm")?;
-        wait_until("the loss", RECOVERY_LIMIT, || Ok((!alert.is_optimized()?).then_some(())))?;
+        eventually("the loss", || Ok(!alert.is_optimized()?))?;
         rival.nebd.terminate(RECOVERY_LIMIT)?;
         until_closed(&mut deaf.io.socket)?;
 

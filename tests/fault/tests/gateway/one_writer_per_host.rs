@@ -2,7 +2,6 @@
 //! are declared as shared. That stays so after an upgrade or a crash of the gateway.
 
 use anyhow::ensure;
-use spline_harness::nbd::Kind;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Export, Rig};
 
@@ -28,17 +27,17 @@ fn a_disk_is_written_by_one_process_of_the_host() -> anyhow::Result<()> {
 
     // A reader does not disturb any other process.
     let reader = rig.export(&volume, true)?;
-    reader.connect()?.succeed(Kind::Read, 0, 4096, &[])?;
+    reader.connect()?.read(0, 4096)?;
 
     // After a nebd was killed, the next one can use its volume at once.
     guest.nebd.kill9()?;
     let mut export = rig.export(&volume, false)?;
     let mut client = export.connect()?;
-    client.succeed(Kind::Write, 0, 4096, &[1; 4096])?;
+    client.write(0, &[1; 4096])?;
     // The volume stays reserved after a restart of the gateway, which then does not know the nebd
     // yet.
     rig.gateway_mut().restart()?;
-    client.succeed(Kind::Write, 0, 4096, &[2; 4096])?;
+    client.write(0, &[2; 4096])?;
     refused(&rig, export.nebd.id())?;
     export.nebd.restart()?;
     export.wait_until_serving()

@@ -1,6 +1,7 @@
 //! A volume grows while it is exported: connected clients keep working, and new clients see the new
 //! size, on every link of the session and after a restart of the gateway.
 
+use spline_fault::eventually;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::DeviceOptions;
@@ -24,11 +25,18 @@ fn connect_to(export: &Export, size: u64) -> Connection {
     .expect("the export grows")
 }
 
+/// Sets the size of the file behind `volume`.
+fn grow(volume: &str, size: u64) {
+    let path = volume.strip_prefix("file:").expect("a file");
+    let file = std::fs::File::options().write(true).open(path).expect("opens");
+    file.set_len(size).expect("grows");
+}
+
 /// Writes the last block of a volume of this size, and reads it with another client.
 fn last_block_is_served(writer: &mut Connection, reader: &mut Connection, size: u64) {
     let data = vec![(size / GIB) as u8; BLOCK as usize];
-    writer.succeed(Kind::Write, size - u64::from(BLOCK), BLOCK, &data).expect("writes");
-    let found = reader.succeed(Kind::Read, size - u64::from(BLOCK), BLOCK, &[]).expect("reads");
+    writer.write(size - u64::from(BLOCK), &data).expect("writes");
+    let found = reader.read(size - u64::from(BLOCK), BLOCK).expect("reads");
     assert!(found == data);
 }
 
@@ -49,42 +57,37 @@ fn a_volume_of_the_cluster_grows_under_its_exports() {
     // Two links of one session: both get the new size.
     let (mut late, mut other) = (connect_to(&export, 2 * GIB), connect_to(&reader, 2 * GIB));
     last_block_is_served(&mut late, &mut other, 2 * GIB);
-    early.succeed(Kind::Write, 0, BLOCK, &[5; BLOCK as usize]).expect("goes on");
-    assert_eq!(other.succeed(Kind::Read, 0, BLOCK, &[]).expect("reads"), [5; BLOCK as usize]);
+    early.write(0, &[5; BLOCK as usize]).expect("goes on");
+    assert_eq!(other.read(0, BLOCK).expect("reads"), [5; BLOCK as usize]);
 
     cluster.gateway.kill9().expect("dies");
     cluster.spline(&["volume", "resize", "disk", "3G"]).expect("grows");
     cluster.gateway.start().expect("starts");
     let (mut late, mut other) = (connect_to(&export, 3 * GIB), connect_to(&reader, 3 * GIB));
     last_block_is_served(&mut late, &mut other, 3 * GIB);
-    early.succeed(Kind::Read, 0, BLOCK, &[]).expect("goes on");
+    early.read(0, BLOCK).expect("goes on");
 }
 
 #[test]
 fn a_file_grows_under_its_exports() {
     let mut rig = Rig::file().expect("gateway");
     let volume = rig.create("disk", GIB).expect("volume");
-    let path = volume.strip_prefix("file:").expect("a file").to_owned();
-    let grow = |size| {
-        let file = std::fs::File::options().write(true).open(&path).expect("opens");
-        file.set_len(size).expect("grows");
-    };
     let (export, reader) =
         (rig.export(&volume, false).expect("export"), rig.export(&volume, true).expect("export"));
     let mut early = connect(&export);
     assert_eq!(early.size(), GIB);
 
-    grow(2 * GIB);
+    grow(&volume, 2 * GIB);
     let (mut late, mut other) = (connect_to(&export, 2 * GIB), connect_to(&reader, 2 * GIB));
     last_block_is_served(&mut late, &mut other, 2 * GIB);
-    early.succeed(Kind::Write, 0, BLOCK, &[5; BLOCK as usize]).expect("goes on");
+    early.write(0, &[5; BLOCK as usize]).expect("goes on");
 
     rig.gateway_mut().kill9().expect("dies");
-    grow(3 * GIB);
+    grow(&volume, 3 * GIB);
     rig.gateway_mut().start().expect("starts");
     let (mut late, mut other) = (connect_to(&export, 3 * GIB), connect_to(&reader, 3 * GIB));
     last_block_is_served(&mut late, &mut other, 3 * GIB);
-    early.succeed(Kind::Read, 0, BLOCK, &[]).expect("goes on");
+    early.read(0, BLOCK).expect("goes on");
 }
 
 /// Writes the last block of a device and reads it.
@@ -110,26 +113,19 @@ fn last_block_of(disk: &mut VirtioDisk, size: u64) {
 fn a_device_grows_under_its_guest() {
     let mut rig = Rig::file().expect("gateway");
     let volume = rig.create("disk", GIB).expect("volume");
-    let path = volume.strip_prefix("file:").expect("a file").to_owned();
-    let grow = |size| {
-        let file = std::fs::File::options().write(true).open(&path).expect("opens");
-        file.set_len(size).expect("grows");
-    };
     let export = rig.export_to_guest(&volume, DeviceOptions::default()).expect("device");
     let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
     let mut disk = VirtioDisk::open(&export.socket, options).expect("connects");
     assert_eq!(disk.properties().size, GIB);
     let grown_to = |disk: &VirtioDisk, size| {
-        wait_until("the new size to be seen", RECOVERY_LIMIT, || {
-            Ok((disk.size_now()? == size).then_some(()))
-        })
+        eventually("the new size to be seen", || Ok(disk.size_now()? == size))
     };
-    grow(2 * GIB);
+    grow(&volume, 2 * GIB);
     grown_to(&disk, 2 * GIB).expect("the device grows");
     last_block_of(&mut disk, 2 * GIB);
 
     rig.gateway_mut().kill9().expect("dies");
-    grow(3 * GIB);
+    grow(&volume, 3 * GIB);
     rig.gateway_mut().start().expect("starts");
     grown_to(&disk, 3 * GIB).expect("the device grows");
     last_block_of(&mut disk, 3 * GIB);

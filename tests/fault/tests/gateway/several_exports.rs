@@ -3,9 +3,10 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, retry};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::virtio::{Answer, OpenOptions, VirtioDisk};
-use spline_harness::{Process, Rig, Tool, binaries, metrics, ports, wait_until};
+use spline_harness::{Process, Rig, Tool, binaries, ensure_contains, metrics, ports};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -49,9 +50,9 @@ impl Shared {
 
     fn connect(&mut self, number: usize) -> anyhow::Result<Connection> {
         let socket = self.socket(number);
-        wait_until("the export to serve", RECOVERY_LIMIT, || {
+        retry("the export to serve", || {
             self.nebd.assert_running()?;
-            Connection::open(&socket, "", Duration::from_secs(10)).map(Some)
+            Connection::open(&socket, "", Duration::from_secs(10))
         })
     }
 
@@ -63,8 +64,8 @@ impl Shared {
 
 fn write_and_read(client: &mut Connection, fill: u8) -> anyhow::Result<()> {
     let data = vec![fill; BLOCK as usize];
-    client.succeed(Kind::Write, 0, BLOCK, &data)?;
-    ensure!(client.succeed(Kind::Read, 0, BLOCK, &[])? == data, "fill={fill}");
+    client.write(0, &data)?;
+    ensure!(client.read(0, BLOCK)? == data, "fill={fill}");
     Ok(())
 }
 
@@ -114,9 +115,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
 
     shared.nebd.start()?;
     let mut client = shared.connect(0)?;
-    wait_until("the device to serve", RECOVERY_LIMIT, || {
-        spline_harness::vhost::answers(&socket).map(Some)
-    })?;
+    retry("the device to serve", || spline_harness::vhost::answers(&socket))?;
     let options = OpenOptions { queues: 2, queue_size: 16, read_only: false, memory: 1 << 20 };
     let mut device = VirtioDisk::open(&socket, options)?;
 
@@ -132,7 +131,7 @@ fn one_volume_is_seen_both_ways_and_a_client_does_not_hold_up_the_device() -> an
         let mut answers = Vec::new();
         device.reap(queue, 1, RECOVERY_LIMIT, &mut answers)?;
         ensure!(answers == [Answer { tag: 7, result: 0 }], "{answers:?}");
-        ensure!(client.succeed(Kind::Read, 0, BLOCK, &[])? == vec![fill; BLOCK as usize]);
+        ensure!(client.read(0, BLOCK)? == vec![fill; BLOCK as usize]);
     }
 
     ensure!(written(rig.dir())?.len() == 2, "one file for each way: {:?}", written(rig.dir())?);
@@ -160,12 +159,10 @@ fn an_export_that_can_not_be_served_does_not_end_the_others() -> anyhow::Result<
     shared.nebd.start()?;
     write_and_read(&mut shared.connect(1)?, 1)?;
     // nebd is ready once the result for each export is known.
-    wait_until("readiness", RECOVERY_LIMIT, || Ok(ready.exists().then_some(())))?;
+    eventually("readiness", || Ok(ready.exists()))?;
     let log = shared.nebd.log()?;
-    ensure!(
-        log.contains("export ended, the others keep running") && log.contains("missing.img"),
-        "{log}"
-    );
+    ensure_contains(&log, "export ended, the others keep running")?;
+    ensure_contains(&log, "missing.img")?;
     ensure!(!shared.socket(0).exists(), "nothing is left of it");
     ensure!(written(rig.dir())?.len() == 1, "{:?}", written(rig.dir())?);
     shared.nebd.terminate(RECOVERY_LIMIT)?;
@@ -195,11 +192,8 @@ fn a_second_nebd_of_a_volume_is_refused_and_the_first_goes_on() -> anyhow::Resul
     let mut client = first.connect(0)?;
     let mut second = Shared::new(&rig, "second", &[&disk])?;
     second.nebd.start()?;
-    wait_until("the second to end", RECOVERY_LIMIT, || {
-        Ok((!second.nebd.is_running()?).then_some(()))
-    })?;
-    let log = second.nebd.log()?;
-    ensure!(log.contains("another nebd exports this volume"), "{log}");
+    eventually("the second to end", || Ok(!second.nebd.is_running()?))?;
+    ensure_contains(&second.nebd.log()?, "another nebd exports this volume")?;
     write_and_read(&mut client, 1)?;
     ensure!(written(rig.dir())?.len() == 1, "the first is still listed");
     // A volume that is no longer exported is free for others, however its nebd has ended.
@@ -217,8 +211,7 @@ fn flags_of_an_export_do_not_go_with_a_file_of_several() -> anyhow::Result<()> {
         let tool = Tool::new(nebd.to_str().unwrap_or_default());
         tool.args([Path::new("--config"), &shared.config]).args(more)
     };
-    let said = run(&["--volume", "c"]).fails()?;
-    ensure!(said.contains("flags for an export"), "{said}");
+    ensure_contains(&run(&["--volume", "c"]).fails()?, "flags for an export")?;
     // Only root may name another user.
     let own = Tool::new("id").args(["-un"]).run()?;
     let user = if own == "root\n" { "nobody" } else { own.trim() };

@@ -1,16 +1,16 @@
 //! Processes that are suspended or wait.
 
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
+use spline_fault::retry;
+use spline_fault::workload::{RECOVERY_LIMIT, Workload};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Process, VhostExport, binaries, tempdir, wait_until};
+use spline_harness::{Cluster, Process, VhostExport, binaries, tempdir};
 
 #[test]
 fn a_stopped_leader_is_replaced_and_comes_back() {
     let cluster = Cluster::start().expect("cluster");
     let export = cluster.serve("disk", "1G").expect("export");
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 2);
+    let workload = Workload::start(&export, 2);
     workload.wait_for_progress(300).expect("progress before");
     let leader = cluster.by_leadership().expect("leaders")[0];
     cluster.chunkservers[leader].stop().expect("stops");
@@ -31,10 +31,7 @@ fn a_chunkserver_that_waits_for_a_metadata_server_can_be_stopped() {
     arguments.push(dir.path().join("data").into());
     let mut process = Process::new("chunkserver", binary, arguments, dir.path());
     process.start().expect("starts");
-    wait_until("it to wait", RECOVERY_LIMIT, || {
-        Ok(process.log()?.contains("waits for a metadata server").then_some(()))
-    })
-    .expect("says so");
+    process.wait_for_log("waits for a metadata server", RECOVERY_LIMIT).expect("says so");
     assert!(process.terminate(RECOVERY_LIMIT).expect("ends").success());
 }
 
@@ -51,10 +48,10 @@ fn exports_whose_gateway_is_away_are_listed_as_waiting() {
     let runtime_dir = dir.join("run-nebd-vhost-guest").to_string_lossy().into_owned();
 
     let wait_until_listed = |cluster: &Cluster, kind: &str, state: &str| {
-        wait_until("another state", RECOVERY_LIMIT, || {
+        retry("another state", || {
             let listed = cluster.spline(&[kind, "ls", "--runtime-dir", &runtime_dir])?;
             anyhow::ensure!(listed[0]["state"] == state, "{listed}");
-            Ok(Some(()))
+            Ok(())
         })
         .unwrap_or_else(|error| panic!("{kind} {state}: {error:#}"));
     };

@@ -2,8 +2,9 @@
 //! hangs, new addresses, other settings.
 
 use anyhow::{Context, ensure};
+use spline_fault::retry;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Shape, Tool, ports, wait_until};
+use spline_harness::{Cluster, Shape, Tool, ensure_error, ports, tool, wait_until};
 use std::fs;
 use std::path::Path;
 
@@ -57,11 +58,7 @@ fn a_member_on_an_old_copy_ends() -> anyhow::Result<()> {
 fn servers_that_have_all_moved_find_each_other_and_keep_their_settings() -> anyhow::Result<()> {
     with_cluster(|cluster| {
         cluster.grow_metadata(3)?;
-        let refused = cluster
-            .spline(&["cluster", "set", "replicas=5"])
-            .err()
-            .context("there are three zones")?;
-        ensure!(format!("{refused:#}").contains("zones=3"), "{refused:#}");
+        ensure_error(cluster.spline(&["cluster", "set", "replicas=5"]), "zones=3")?;
         let settings = cluster.spline(&["cluster", "set", "operators_max=7"])?;
         ensure!(settings["operators_max"] == "7" && settings["copysets"] == "1", "{settings}");
 
@@ -80,14 +77,14 @@ fn servers_that_have_all_moved_find_each_other_and_keep_their_settings() -> anyh
         }
         let spline =
             |arguments: &[&str]| cluster.spline(&[arguments, &["--mds", &new[0]]].concat());
-        wait_until("the group to be whole at its new addresses", RECOVERY_LIMIT, || {
+        retry("the group to be whole at its new addresses", || {
             let group = spline(&["mds", "status"])?;
             ensure!(
                 group["warnings"][0].is_null()
                     && new.iter().all(|address| group.to_string().contains(address)),
                 "{group}"
             );
-            Ok(Some(()))
+            Ok(())
         })?;
         ensure!(
             spline(&["cluster", "set"])? == settings,
@@ -105,9 +102,7 @@ fn servers_that_return_after_a_restore_end() -> anyhow::Result<()> {
         (1..3).try_for_each(|at| cluster.metadata_server(at).stop())?;
         cluster.mds.kill9()?;
         cluster.mds.add_arguments(&["--listen", &ports::free(1)?[0].to_string()]);
-        spline_harness::tool::run(
-            cluster.mds.command().arg("restore").arg(cluster.metadata_dir(0)),
-        )?;
+        tool::run(cluster.mds.command().arg("restore").arg(cluster.metadata_dir(0)))?;
         cluster.mds.start()?;
         (1..3).try_for_each(|at| cluster.metadata_server(at).cont())?;
         (1..3).try_for_each(|at| {
@@ -172,9 +167,7 @@ mod system {
             cluster.create_volume("disk", "1G")?;
             fsfreeze("--freeze", disk.path())?;
             let frozen = Frozen(disk.path());
-            wait_until("a change to be made", RECOVERY_LIMIT, || {
-                cluster.spline(&["volume", "resize", "disk", "2G"]).map(Some)
-            })?;
+            retry("a change to be made", || cluster.spline(&["volume", "resize", "disk", "2G"]))?;
             ensure!(cluster.metadata_leader()? != 0, "the disk does not hang");
             drop(frozen);
             cluster.wait_for_metadata_group().map(drop)

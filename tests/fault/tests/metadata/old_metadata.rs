@@ -3,19 +3,16 @@
 
 use anyhow::{Context, ensure};
 use serde_json::json;
-use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_until_healthy};
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_fault::workload::{EXPORT_BYTES, PROGRESS, RECOVERY_LIMIT, Workload};
+use spline_fault::{eventually, retry};
 use spline_harness::cluster::{START_LIMIT, Shape};
-use spline_harness::nbd::Kind;
 use spline_harness::tool::{self, Tool};
-use spline_harness::{Cluster, Export, Process, wait_until};
+use spline_harness::{Cluster, Export, Process, ensure_error, wait_until};
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Answers to wait for after each step.
-const PROGRESS: u64 = 100;
 const CHUNK_BYTES: u64 = 16 << 20;
 
 fn start(shape: Shape) -> anyhow::Result<Cluster> {
@@ -37,7 +34,7 @@ fn serve(cluster: &Cluster, name: &str, size: &str) -> anyhow::Result<Export> {
 fn mark(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
     let mut guest = export.connect()?;
     for chunk in chunks {
-        guest.succeed(Kind::Write, u64::from(*chunk) * CHUNK_BYTES, 4096, &[chunk + 1; 4096])?;
+        guest.write(u64::from(*chunk) * CHUNK_BYTES, &[chunk + 1; 4096])?;
     }
     guest.close()
 }
@@ -46,9 +43,7 @@ fn mark(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
 fn has_marks(export: &Export, chunks: &[u8]) -> anyhow::Result<()> {
     let (mut guest, mut marked) = (export.connect()?, Vec::new());
     for chunk in 0..u8::try_from(guest.size() / CHUNK_BYTES)? {
-        if guest.succeed(Kind::Read, u64::from(chunk) * CHUNK_BYTES, 4096, &[])?
-            == [chunk + 1; 4096]
-        {
+        if guest.read(u64::from(chunk) * CHUNK_BYTES, 4096)? == [chunk + 1; 4096] {
             marked.push(chunk);
         }
     }
@@ -84,19 +79,12 @@ fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<(
     cluster.mds.start()
 }
 
-fn ensure_refused<T>(outcome: anyhow::Result<T>, why: &str) -> anyhow::Result<()> {
-    let refused = format!("{:#}", outcome.err().with_context(|| format!("not refused: {why}"))?);
-    ensure!(refused.contains(why), "{refused}");
-    Ok(())
-}
-
 fn wait_for_warning(cluster: &Cluster, kind: &str, is_shown: bool) -> anyhow::Result<()> {
-    wait_until(kind, RECOVERY_LIMIT, || {
-        let status: serde_json::Value =
-            serde_json::from_slice(&cluster.command(&["cluster", "status"])?.output()?.stdout)?;
+    retry(kind, || {
+        let status = cluster.status_json()?;
         let warnings = status["warnings"].as_array().context("warnings")?;
         ensure!(warnings.iter().any(|warning| warning["kind"] == kind) == is_shown, "{warnings:?}");
-        Ok(Some(()))
+        Ok(())
     })
     .with_context(|| cluster.logs())
 }
@@ -109,7 +97,7 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 fn an_old_copy_of_the_metadata_gives_nothing_out_twice() -> anyhow::Result<()> {
     let mut cluster = start(Shape::default())?;
     let export = serve(&cluster, "old", &EXPORT_BYTES.to_string())?;
-    let workload = Workload::start_with(2, &export.socket, "old", History::new(BLOCKS), 1).paced();
+    let workload = Workload::shallow(2, &export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let (dir, kept) = (cluster.metadata_dir(0), cluster.dir().join("copy"));
     cluster.mds.terminate(RECOVERY_LIMIT)?;
@@ -123,22 +111,19 @@ fn an_old_copy_of_the_metadata_gives_nothing_out_twice() -> anyhow::Result<()> {
     copy(&kept, &dir)?;
     cluster.mds.start()?;
     wait_for_warning(&cluster, "old_copy", true)?;
-    ensure_refused(cluster.create_volume("new", "1G"), "spline-mds restore")?;
-    ensure_refused(backup(&cluster), "old copy")?;
+    ensure_error(cluster.create_volume("new", "1G"), "spline-mds restore")?;
+    ensure_error(backup(&cluster), "old copy")?;
     // The copy does not contain the later volume's session, and must not report it as lost.
-    wait_until("a lease not to be renewed", RECOVERY_LIMIT, || {
-        Ok(cluster.gateway.log()?.find("leases can not be renewed"))
-    })?;
+    cluster.gateway.wait_for_log("leases can not be renewed", RECOVERY_LIMIT)?;
     mark(&later, &[1])?;
-    ensure_refused(restore(&mut cluster, &dir), "stop it first")?;
-    ensure_refused(restore(&mut cluster, &kept), "move it away")?;
+    ensure_error(restore(&mut cluster, &dir), "stop it first")?;
+    ensure_error(restore(&mut cluster, &kept), "move it away")?;
 
     lose_metadata(&mut cluster)?;
     restore(&mut cluster, &kept)?;
     has_marks(&serve(&cluster, "new", "1G")?, &[])?;
     has_marks(&later, &[0, 1])?;
-    workload.wait_for_progress(PROGRESS)?;
-    workload.finish().map(drop)
+    workload.finish_after(PROGRESS)
 }
 
 #[test]
@@ -154,7 +139,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     cluster.gateway.restart()?;
     mark(&grown, &[64])?;
     let later = serve(&cluster, "later", &EXPORT_BYTES.to_string())?;
-    let workload = Workload::start_with(2, &later.socket, "later", History::new(BLOCKS), 1).paced();
+    let workload = Workload::shallow(2, &later, 1).paced();
     // All replicas of one chunkserver move to one that the backup does not know.
     let (old, newcomer) =
         (cluster.chunkserver_id(0)?.to_string(), cluster.add_chunkserver_in(1, "")?);
@@ -172,12 +157,12 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
                 .all(|members| members.len() == 3 && members.contains(&newcomer)),
         )
     };
-    wait_until("replicas to move", RECOVERY_LIMIT, || Ok(has_moved(&cluster)?.then_some(())))?;
+    eventually("replicas to move", || has_moved(&cluster))?;
 
     lose_metadata(&mut cluster)?;
     let cut = cluster.dir().join("cut");
     fs::write(&cut, &fs::read(&file)?[..100])?;
-    ensure_refused(restore(&mut cluster, &cut), "damaged or incomplete")?;
+    ensure_error(restore(&mut cluster, &cut), "damaged or incomplete")?;
     restore(&mut cluster, &file)?;
     wait_until("the gateway to tell", START_LIMIT, || {
         cluster.spline(&["volume", "info", "later"]).map(Some)
@@ -186,15 +171,14 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     mark(&grown, &[128])?;
     cluster.spline(&["cluster", "status", "--wait", "1min"])?;
     ensure!(has_moved(&cluster)?, "{:?}", cluster.status()?);
-    ensure_refused(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
+    ensure_error(cluster.spline(&["volume", "info", "deleted"]), "no such volume")?;
     // Only the gateway knew where these belong. Its next process has only what the metadata server
     // has.
     mark(&grown, &[65, 66])?;
     cluster.gateway.restart()?;
     has_marks(&grown, &[64, 65, 66, 128])?;
     has_marks(&cluster.export(&format!("found-{nameless}"), false)?, &[1, 70])?;
-    workload.wait_for_progress(PROGRESS)?;
-    workload.finish().map(drop)
+    workload.finish_after(PROGRESS)
 }
 
 #[test]
@@ -202,7 +186,7 @@ fn a_survivor_is_restored_in_place_once_the_majority_is_gone() -> anyhow::Result
     let mut cluster = start(Shape { metadata_servers: Some(3), ..Shape::default() })?;
     let (dir, disk) = (cluster.metadata_dir(0), serve(&cluster, "disk", "2G")?);
     cluster.mds.terminate(RECOVERY_LIMIT)?;
-    ensure_refused(restore(&mut cluster, &dir), "still answer")?;
+    ensure_error(restore(&mut cluster, &dir), "still answer")?;
     mark(&disk, &[64])?;
     cluster.retire_metadata_server(1)?;
     cluster.retire_metadata_server(2)?;
@@ -221,14 +205,14 @@ fn chunkservers_bring_everything_back_also_what_a_cut_off_gateway_writes() -> an
     let open = serve(&cluster, "open", "2G")?;
     mark(&open, &[64])?;
     closed(&cluster, "shelved", &[2, 63, 100])?;
-    wait_until("three catalogues", RECOVERY_LIMIT, || {
+    retry("three catalogues", || {
         for at in 0..3 {
             ensure!(
                 String::from_utf8_lossy(&fs::read(cluster.data_dir(at).join("catalogue"))?)
                     .contains("shelved")
             );
         }
-        Ok(Some(()))
+        Ok(())
     })?;
     cluster.wire().cut();
     lose_metadata(&mut cluster)?;
@@ -270,22 +254,22 @@ fn the_directory_of_a_killed_released_build_is_restored() -> anyhow::Result<()> 
 fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Result<()> {
     let mut cluster = start(Shape::default())?;
     let file = backup(&cluster)?;
-    ensure_refused(cluster.spline(&["mds", "accept-loss", "--yes"]), "no loss to accept")?;
+    ensure_error(cluster.spline(&["mds", "accept-loss", "--yes"]), "no loss to accept")?;
     let found = format!("found-{}", closed(&cluster, "disk", &[0, 1, 65])?);
     // The last replica must have applied all writes.
     cluster.spline(&["cluster", "scrub"])?;
     lose_metadata(&mut cluster)?;
     cluster.chunkservers[..2].iter_mut().try_for_each(Process::kill9)?;
     restore(&mut cluster, &file)?;
-    wait_until("the loss to be named", RECOVERY_LIMIT, || {
+    retry("the loss to be named", || {
         let asked = cluster.command(&["mds", "accept-loss"])?.output()?;
         let loss: serde_json::Value = serde_json::from_slice(&asked.stdout)?;
         ensure!(!asked.status.success() && loss["hurt"] == json!([found]), "{loss}");
-        Ok(Some(()))
+        Ok(())
     })?;
     wait_for_warning(&cluster, "recovering", true)?;
-    ensure_refused(cluster.create_volume("new", "1G"), "was restored")?;
-    ensure_refused(cluster.spline(&["volume", "info", "disk"]), "was restored")?;
+    ensure_error(cluster.create_volume("new", "1G"), "was restored")?;
+    ensure_error(cluster.spline(&["volume", "info", "disk"]), "was restored")?;
     ensure!(cluster.spline(&["mds", "accept-loss", "--yes"])?["accepted"] == true);
     wait_for_warning(&cluster, "recovering", false)?;
     cluster.create_volume("new", "1G")?;

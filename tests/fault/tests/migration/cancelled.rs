@@ -3,8 +3,8 @@
 
 use anyhow::Result;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_harness::Host;
 use spline_harness::nbd::Kind;
-use spline_harness::{Host, wait_until};
 
 const SOURCE: usize = 0;
 const DESTINATION: usize = 1;
@@ -21,19 +21,17 @@ fn give_up(dead: usize) -> Result<()> {
 
     hosts[dead].gateway.kill9()?;
     new.0.send(Kind::Write, 1, 0, 4096, &[2; 4096])?;
-    wait_until("the destination's link to end", RECOVERY_LIMIT, || {
-        Ok(destination.nebd.log()?.contains("link to the gateway has ended").then_some(()))
-    })?;
+    destination.nebd.wait_for_log("link to the gateway has ended", RECOVERY_LIMIT)?;
     drop(new);
     // After this handshake, nebd has seen the first client go.
     let mut reader = destination.connect()?;
-    let mut read = || reader.succeed(Kind::Read, 0, 4096, &[]).map(|block| block[0]);
+    let mut read = || reader.read(0, 4096).map(|block| block[0]);
     if dead == SOURCE {
         assert_eq!(read()?, 1, "the export waits again");
     }
     hosts[dead].restart()?;
     for byte in [3, 4] {
-        old.succeed(Kind::Write, 0, 4096, &[byte; 4096])?;
+        old.write(0, &[byte; 4096])?;
         old.succeed(Kind::Flush, 0, 0, &[])?;
         assert_eq!(read()?, byte);
     }

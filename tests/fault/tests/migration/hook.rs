@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use spline_harness::nbd::Connection;
-use spline_harness::{Host, binaries, tempdir, tool, wait_until};
+use spline_harness::{Host, binaries, ensure_error, tempdir, tool, wait_until};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -79,13 +79,8 @@ impl Libvirt {
     fn has(&self, turns: &[&str]) -> anyhow::Result<()> {
         wait_until("the turns of the exports", LIMIT, || {
             let exports = self.export("ls")?;
-            let found: Vec<_> = exports
-                .as_array()
-                .context("a list")?
-                .iter()
-                .map(|export| export["turn"].clone())
-                .collect();
-            ensure!(found == turns, "wanted={turns:?} {exports}");
+            let found = exports.as_array().context("a list")?.iter().map(|export| &export["turn"]);
+            ensure!(found.eq(turns), "wanted={turns:?} {exports}");
             Ok(Some(()))
         })
     }
@@ -139,9 +134,7 @@ fn a_read_only_volume_of_the_cluster_is_refused_with_the_remedy() -> anyhow::Res
         r#"echo "<domain><devices>$(spline nbd xml golden --hook)</devices></domain>" >web.xml"#,
     )?;
     host.sh("sed -i 's,</disk>,<readonly/>&,' web.xml")?;
-    let said = format!("{:#}", host.hook("migrate prepare").err().context("it is not refused")?);
-    ensure!(said.contains("spline snapshot create golden@NAME"), "{said}");
-    Ok(())
+    ensure_error(host.hook("migrate prepare"), "spline snapshot create golden@NAME")
 }
 
 #[test]

@@ -2,18 +2,19 @@
 
 use anyhow::{Context, ensure};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
+use spline_fault::eventually;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
+use spline_fault::move_fixture::ANSWERS;
 use spline_fault::operator::ensure_refused;
 use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::moves::{self, file};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Export, Host, Rig, Shape, wait_until};
+use spline_harness::{Cluster, Export, Host, Rig, Shape, ensure_contains};
 use std::fs;
 
 /// So slow that the copy does not end before the test raises the rate.
 const SLOWLY: &str = "--rate 1K";
-const ANSWERS: u64 = 200;
 
 fn path(volume: &str) -> &str {
     volume.trim_start_matches("file:")
@@ -27,13 +28,11 @@ fn refused(rig: &Rig, line: &str, words: &str) -> anyhow::Result<()> {
 }
 
 fn export_is_refused(rig: &Rig, volume: &str, words: &str) -> anyhow::Result<()> {
-    let log = Export::refused(rig.dir(), &rig.gateway_socket(), volume)?;
-    ensure!(log.contains(words), "{log}");
-    Ok(())
+    ensure_contains(&Export::refused(rig.dir(), &rig.gateway_socket(), volume)?, words)
 }
 
 fn loaded(export: &Export) -> anyhow::Result<Workload> {
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(export, 1);
     load.wait_for_progress(ANSWERS).map(|()| load)
 }
 
@@ -42,11 +41,6 @@ fn with_cluster() -> anyhow::Result<Rig> {
     let cluster = cluster.with_key_dir()?.upgraded()?.with_files("")?;
     cluster.spline(&["key", "add", "main"])?;
     Ok(Rig::Cluster(Box::new(cluster)))
-}
-
-fn cluster(rig: &Rig) -> &Cluster {
-    let Rig::Cluster(cluster) = rig else { unreachable!("the test has started one") };
-    cluster
 }
 
 #[test]
@@ -89,8 +83,7 @@ fn a_move_outlives_gateway_nebd_and_command() -> anyhow::Result<()> {
     // The way back, to the first name and perhaps the first inode.
     moves::run(&rig, &format!("{b} {a}"))?;
     rig.gateway_mut().restart()?;
-    load.wait_for_progress(ANSWERS)?;
-    load.finish().map(drop)
+    load.finish_after(ANSWERS)
 }
 
 #[test]
@@ -104,8 +97,8 @@ fn a_cancelled_move_leaves_the_source_as_it_was() -> anyhow::Result<()> {
     refused(&rig, &format!("{a} {b}2"), "is being moved")?;
     load.wait_for_progress(ANSWERS)?;
     assert_eq!(moves::run(&rig, &format!("--cancel {a}"))?["state"], "cancelled");
-    wait_until("the file to be lent again", RECOVERY_LIMIT, || {
-        Ok((rig.gateway_status()?["sessions"][0]["lent_links"] == 1).then_some(()))
+    eventually("the file to be lent again", || {
+        Ok(rig.gateway_status()?["sessions"][0]["lent_links"] == 1)
     })?;
     load.finish()?;
 
@@ -175,7 +168,7 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
     guest.wait_for_progress(ANSWERS)?;
     let mut command = moves::spawn(&rig, &format!("plain secret --encrypt {SLOWLY}"))?;
     moves::until(&rig, "copying")?;
-    ensure_refused(cluster(&rig), &["snapshot", "create", "secret@a"], "not finished")?;
+    ensure_refused(rig.as_cluster(), &["snapshot", "create", "secret@a"], "not finished")?;
     rig.upgrade(None)?;
     moves::until(&rig, "copying")?;
     moves::run(&rig, "plain secret --rate none")?;
@@ -185,7 +178,7 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
     let mut history = guest.finish()?;
     export.nebd.terminate(RECOVERY_LIMIT)?;
 
-    let cluster = cluster(&rig);
+    let cluster = rig.as_cluster();
     let secret = cluster.spline(&["volume", "info", "secret"])?;
     assert!(secret["key"] == "main" && secret["labels"]["team"] == "a", "{secret}");
     assert_eq!(cluster.spline(&["volume", "info", "plain"])?["moved_to"], "secret");
@@ -205,7 +198,7 @@ fn a_guest_moves_into_the_cluster_gets_encrypted_and_leaves() -> anyhow::Result<
 #[test]
 fn the_old_name_takes_no_settings_and_its_guest_can_migrate() -> anyhow::Result<()> {
     let rig = with_cluster()?;
-    let cluster = cluster(&rig);
+    let cluster = rig.as_cluster();
     let export = cluster.serve("a", &EXPORT_BYTES.to_string())?;
     let load = loaded(&export)?;
     moves::run(&rig, "a b")?;
@@ -241,8 +234,7 @@ mod system {
         moves::run(&rig, &format!("{line} {SLOWLY} --no-wait"))?;
         disk.fill()?;
         refused(&rig, &format!("{line} --rate none"), "o space left")?;
-        load.wait_for_progress(ANSWERS)?;
-        load.finish().map(drop)
+        load.finish_after(ANSWERS)
     }
 
     #[test]
@@ -299,7 +291,6 @@ mod soak {
             ensure!(command.wait()?.success(), "round={round}");
             from = to;
         }
-        guest.wait_for_progress(ANSWERS)?;
-        guest.finish().map(drop)
+        guest.finish_after(ANSWERS)
     }
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use spline_fault::eventually;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::move_fixture::{ANSWERS, refused, spline, start};
@@ -9,13 +10,8 @@ use spline_fault::nvme_load::{self, NvmeLoad};
 use spline_fault::operator::{list, wait_for_warning};
 use spline_fault::workload::{self, BLOCKS, RECOVERY_LIMIT};
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Export, Host, Rig, moves, wait_until};
+use spline_harness::{Cluster, Export, Host, Rig, ensure_contains, moves};
 use std::fs;
-
-fn cluster(rig: &Rig) -> &Cluster {
-    let Rig::Cluster(cluster) = rig else { unreachable!("the test has started one") };
-    cluster
-}
 
 #[test]
 fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Result<()> {
@@ -25,12 +21,12 @@ fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Resul
         "volume label db env=prod",
         "snapshot schedule db monthly keep 2",
     ] {
-        spline(cluster(&rig), line)?;
+        spline(rig.as_cluster(), line)?;
     }
     let mut export = rig.export_to_guest("db", DeviceOptions::default())?;
     let guest = GuestLoad::start(&export.socket, History::new(BLOCKS), 2);
     guest.wait_for_progress(ANSWERS)?;
-    let before = spline(cluster(&rig), "volume info db")?;
+    let before = spline(rig.as_cluster(), "volume info db")?;
 
     // No command waits for it, so the metadata server alone starts it again.
     moves::run(&rig, "db --pool cold --encrypt --rate 1K --no-wait")?;
@@ -43,23 +39,23 @@ fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Resul
         }
         guest.wait_for_progress(ANSWERS).context(fault)?;
     }
-    refused(cluster(&rig), "volume resize db 1G", "is being moved")?;
-    refused(cluster(&rig), "volume move db other", "under its own name")?;
-    refused(cluster(&rig), "volume move db --pool default --encrypt", "--cancel db")?;
+    refused(rig.as_cluster(), "volume resize db 1G", "is being moved")?;
+    refused(rig.as_cluster(), "volume move db other", "under its own name")?;
+    refused(rig.as_cluster(), "volume move db --pool default --encrypt", "--cancel db")?;
     moves::run(&rig, "db --pool cold --encrypt --rate none")?;
     guest.wait_for_progress(ANSWERS)?;
 
-    let after = spline(cluster(&rig), "volume info db")?;
+    let after = spline(rig.as_cluster(), "volume info db")?;
     assert_eq!((&after["pool"], &after["key"]), (&json!("cold"), &json!("main")));
     for kept in ["labels", "limits", "protected", "created_unix_ms"] {
         assert_eq!(after[kept], before[kept]);
     }
     assert_eq!(
-        spline(cluster(&rig), "snapshot schedule db")?.to_string().matches("keep 2").count(),
+        spline(rig.as_cluster(), "snapshot schedule db")?.to_string().matches("keep 2").count(),
         1
     );
-    assert_eq!(list(&spline(cluster(&rig), "volume ls")?).len(), 1);
-    ensure!(spline(cluster(&rig), "trash ls")?.to_string().contains("db.old-"));
+    assert_eq!(list(&spline(rig.as_cluster(), "volume ls")?).len(), 1);
+    ensure!(spline(rig.as_cluster(), "trash ls")?.to_string().contains("db.old-"));
 
     // A second move, a repeat of it, and a gateway that learns of both only from the metadata.
     for _ in 0..2 {
@@ -69,7 +65,7 @@ fn a_guest_changes_pool_and_gets_encrypted_under_its_own_name() -> anyhow::Resul
     guest.wait_for_progress(ANSWERS)?;
     let mut history = guest.finish()?;
 
-    let host = Host::of(cluster(&rig), "other", &cluster(&rig).key_setting())?;
+    let host = Host::of(rig.as_cluster(), "other", &rig.as_cluster().key_setting())?;
     let migrated = host.nbd("db", &["--migrate"])?;
     workload::verify(&migrated.socket, "db", &mut history)?;
     export.nebd.terminate(RECOVERY_LIMIT).map(drop)
@@ -95,12 +91,10 @@ fn an_nvme_host_keeps_its_volume_through_a_move_and_against_other_exports() -> a
     portal.kill_with_nebds()?;
     let host = Host::of(&cluster, "other", &cluster.key_setting())?;
     for gateway in [&cluster.gateway_socket(), &host.socket] {
-        let log = Export::refused(cluster.dir(), gateway, "db")?;
-        ensure!(log.contains("exported over NVMe"), "{log}");
+        ensure_contains(&Export::refused(cluster.dir(), gateway, "db")?, "exported over NVMe")?;
     }
     portal.start()?;
-    load.wait_for_progress(ANSWERS)?;
-    load.finish().map(drop)
+    load.finish_after(ANSWERS)
 }
 
 #[test]
@@ -116,8 +110,8 @@ fn a_gateway_that_lacks_a_key_stops_a_rotation_and_is_named() -> anyhow::Result<
 
     spline(&cluster, "key add second")?;
     // A gateway can open a session before its first heartbeat, which makes it known.
-    wait_until("the gateway's heartbeat", RECOVERY_LIMIT, || {
-        Ok((spline(&cluster, "key ls")?[1]["missing_on"] == json!(["other"])).then_some(()))
+    eventually("the gateway's heartbeat", || {
+        Ok(spline(&cluster, "key ls")?[1]["missing_on"] == json!(["other"]))
     })?;
     refused(&cluster, "key rotate second", "gateways=other")?;
 

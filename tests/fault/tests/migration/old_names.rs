@@ -6,7 +6,7 @@ use spline_fault::history::History;
 use spline_fault::move_fixture::{ANSWERS, filled, loaded, refused, spline, start, until_copying};
 use spline_fault::operator::{restore_metadata, wait_for_warning};
 use spline_fault::workload::{self, BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT};
-use spline_harness::{Cluster, Export, Tool, binaries, tool, wait_until};
+use spline_harness::{Cluster, Export, Tool, binaries, ensure_contains, tool};
 use std::fs;
 
 #[test]
@@ -64,9 +64,7 @@ fn a_new_file_at_a_moved_path_does_not_get_the_running_export() -> anyhow::Resul
         ensure!(nbd("export")? == uri, "the name still leads to the export's volume");
         fs::remove_file(&path)?;
         fs::File::create(&path)?.set_len(EXPORT_BYTES)?;
-        let said = format!("{:?}", nbd("export"));
-        ensure!(said.contains("serves a volume that has moved"), "{said}");
-        Ok(())
+        ensure_contains(&format!("{:?}", nbd("export")), "serves a volume that has moved")
     })();
     nbd("rm").and(checked)
 }
@@ -163,16 +161,14 @@ fn a_guest_whose_gateway_could_not_report_waits_and_gets_no_stale_data() -> anyh
         restore_metadata(&mut cluster, &backup)?;
         cluster.gateway.start()?;
         let words = if is_during_copy { "--complete db.new-2" } else { "this is its stale copy" };
-        wait_until(words, RECOVERY_LIMIT, || Ok(export.nebd.log()?.find(words)))?;
+        export.nebd.wait_for_log(words, RECOVERY_LIMIT)?;
 
         if is_during_copy {
             spline(&cluster, "volume move --complete db.new-2")?;
             workload::verify(&export.socket, "db", &mut history)?;
         } else {
             spline(&cluster, "volume rename --force db stale")?;
-            wait_until("the same advice", RECOVERY_LIMIT, || {
-                Ok(export.nebd.log()?.find("start the export again: name=stale"))
-            })?;
+            export.nebd.wait_for_log("start the export again: name=stale", RECOVERY_LIMIT)?;
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
 //! The rules of waiting and taking over, through NBD and vhost-user, while gateways are killed and
 //! upgraded. The history checker judges every read.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use spline_fault::eventually;
 use spline_fault::guest::GuestLoad;
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
+use spline_fault::workload::{EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::rounds::{rounds, seed};
-use spline_harness::{Cluster, Export, Host, wait_until};
+use spline_harness::{Cluster, Export, Host, ensure_contains};
 
 const VOLUME: &str = "disk";
 const MIGRATE: &[&str] = &["--migrate"];
@@ -28,13 +28,11 @@ fn write(client: &mut Connection, byte: u8) -> Result<u32> {
 }
 
 fn read(client: &mut Connection) -> Result<u8> {
-    Ok(client.succeed(Kind::Read, EXPORT_BYTES, 4096, &[])?[0])
+    Ok(client.read(EXPORT_BYTES, 4096)?[0])
 }
 
 fn ensure_refused(host: &Host, why: &str) -> Result<()> {
-    let said = Export::refused(&host.dir, &host.socket, VOLUME)?;
-    ensure!(said.contains(why), "{said}");
-    Ok(())
+    ensure_contains(&Export::refused(&host.dir, &host.socket, VOLUME)?, why)
 }
 
 #[test]
@@ -101,9 +99,8 @@ fn an_interrupted_takeover_is_finished() -> Result<()> {
     let mut new = destination.connect()?;
     cluster.chunkservers.iter().try_for_each(|server| server.stop())?;
     let first = std::thread::spawn(move || write(&mut new, 2));
-    wait_until("the session to be b's", RECOVERY_LIMIT, || {
-        Ok((cluster.spline(&["volume", "info", VOLUME])?["session"]["gateway"] == "b")
-            .then_some(()))
+    eventually("the session to be b's", || {
+        Ok(cluster.spline(&["volume", "info", VOLUME])?["session"]["gateway"] == "b")
     })?;
     b.restart()?;
     cluster.chunkservers.iter().try_for_each(|server| server.cont())?;
@@ -122,7 +119,7 @@ fn no_write_is_lost_there_and_back() -> Result<()> {
         _ => hosts[round % 2].upgrade(),
     };
     let mut nbd = hosts[0].nbd(VOLUME, &[])?;
-    let mut load = Workload::start(&nbd.socket, VOLUME, History::new(BLOCKS), seed);
+    let mut load = Workload::start(&nbd, seed);
     for round in 0..rounds(2) {
         let seed = seed.wrapping_add(round as u64);
         let mut vhost = hosts[1].vhost(VOLUME, MIGRATE)?;
@@ -136,7 +133,7 @@ fn no_write_is_lost_there_and_back() -> Result<()> {
         nbd.nebd.terminate(RECOVERY_LIMIT)?;
         nbd = hosts[0].nbd(VOLUME, MIGRATE)?;
         guest.wait_for_progress(SOME)?;
-        load = Workload::start(&nbd.socket, VOLUME, guest.finish()?, seed);
+        load = Workload::resume(&nbd, guest.finish()?, seed);
         disturb(&mut hosts, round)?;
         load.wait_for_progress(SOME)?;
         vhost.nebd.terminate(RECOVERY_LIMIT)?;

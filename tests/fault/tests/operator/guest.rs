@@ -3,6 +3,7 @@
 use crate::model::{BLOCKS, Content, Disk};
 use anyhow::{Context, anyhow, ensure};
 use spline_fault::nvme_load::optimized;
+use spline_fault::retry;
 use spline_fault::shared_file::SharedFile;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind};
@@ -82,14 +83,14 @@ impl Device {
                 disk.take(0, data)
             }
             // As Linux does, it repeats a command until a portal takes it.
-            Self::Nvme(path, controller) => wait_until("a portal", RECOVERY_LIMIT, || {
+            Self::Nvme(path, controller) => retry("a portal", || {
                 let mut connected =
                     controller.take().map_or_else(|| optimized(std::slice::from_ref(path)), Ok)?;
                 connected
                     .io
                     .succeed(Command::io(if writes { 1 } else { 2 }, offset, BLOCK_BYTES), data)?;
                 *controller = Some(connected);
-                Ok(Some(()))
+                Ok(())
             }),
         }
     }

@@ -15,13 +15,8 @@ fn log(cluster: &Cluster, filter: &str) -> Result<Vec<String>> {
     let line = |entry: &Value| {
         ["outcome", "action", "details"].map(|key| entry[key].as_str().unwrap_or("?")).join(" ")
     };
-    Ok(cluster
-        .run(&format!("audit {filter}"))?
-        .as_array()
-        .context("no list")?
-        .iter()
-        .map(line)
-        .collect())
+    let entries = cluster.run(&format!("audit {filter}"))?;
+    Ok(entries.as_array().context("no list")?.iter().map(line).collect())
 }
 
 /// Makes the calls of gateways: an ordinary open, a forced one, a takeover, and many that fail.

@@ -1,9 +1,10 @@
 //! A caller of the data plane with the keys, the user and the greeting that a test chooses.
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use rustix::process::Uid;
+use spline_fault::eventually;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{metrics, wait_until};
+use spline_harness::{ensure_error, metrics, wait_until};
 use spline_trust::{Role, Settings, Stream, Trust};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, FenceTag, Level, Seq,
@@ -105,7 +106,7 @@ impl Server {
                 outcome => Ok(Some(outcome)),
             })
         };
-        self.counts("spline_connections_refused", reason, || fails_with(why, told()?))
+        self.counts("spline_connections_refused", reason, || ensure_error(told()?, why))
     }
 
     /// Checks that a counter grows by `attempt`.
@@ -118,17 +119,8 @@ impl Server {
         let series = format!("{name}_total{{reason=\"{reason}\"}}");
         let before = metrics::sum(self.metrics, &series)?;
         attempt().with_context(|| format!("server={} {series}", self.role))?;
-        wait_until(&series, RECOVERY_LIMIT, || {
-            Ok((metrics::sum(self.metrics, &series)? > before).then_some(()))
-        })
+        eventually(&series, || Ok(metrics::sum(self.metrics, &series)? > before))
     }
-}
-
-pub(crate) fn fails_with(why: &str, outcome: Result<Frame>) -> Result<()> {
-    let said =
-        format!("{:#}", outcome.err().with_context(|| format!("was served, instead of: {why}"))?);
-    ensure!(said.contains(why), "{said}, instead of: {why}");
-    Ok(())
 }
 
 pub(crate) fn trust_in(dir: PathBuf) -> Result<Trust> {

@@ -4,15 +4,18 @@
 mod signer;
 
 use crate::caller::{
-    Server, as_user, beat, end_of_copy, fails_with, ping, plain_text, relay, request, trust_in,
+    Server, as_user, beat, end_of_copy, ping, plain_text, relay, request, trust_in,
 };
 use anyhow::{Context, Result, ensure};
-use spline_fault::history::History;
+use spline_fault::backup_fixture::id_of;
+use spline_fault::eventually;
 use spline_fault::operator::{insist, wait_for_replicas};
 use spline_fault::tls_cluster::{self, Keys};
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_fault::workload::{EXPORT_BYTES, RECOVERY_LIMIT, Workload};
 use spline_harness::network::Namespace;
-use spline_harness::{Cluster, Export, nbd, ports, rounds, seed, wait_until};
+use spline_harness::{
+    Cluster, Export, ensure_contains, ensure_error, nbd, ports, rounds, seed, wait_until,
+};
 use spline_trust::{
     Authority, Credentials, HostDir, HostKey, POLICY_FILE, Policy, Refusal, Role, Token, Trust,
 };
@@ -53,10 +56,8 @@ impl Fixture {
     }
 
     fn load(&self) -> Result<(Export, Workload)> {
-        self.cluster.create_volume("disk", &EXPORT_BYTES.to_string())?;
-        let export = self.cluster.export("disk", false)?;
-        let load =
-            Workload::start_with(1, &export.socket, "disk", History::new(BLOCKS), seed()?).paced();
+        let export = self.cluster.serve("disk", &EXPORT_BYTES.to_string())?;
+        let load = Workload::shallow(1, &export, seed()?).paced();
         load.wait_for_progress(PROGRESS)?;
         Ok((export, load))
     }
@@ -132,18 +133,18 @@ fn wrong_ids(fixture: &Fixture, worker: Server) -> Result<()> {
         Ok((policy.chunkservers.len() == 4).then_some(policy))
     })?)?;
     admits(third, &client, 0)?;
-    fails_with(why, Server { address: second.address, ..third }.ask(&client, 0, ping()))?;
-    fails_with(
-        "not accepted as chunkserver",
+    ensure_error(Server { address: second.address, ..third }.ask(&client, 0, ping()), why)?;
+    ensure_error(
         Server { address: worker.address, ..third }.ask(&client, 0, ping()),
+        "not accepted as chunkserver",
     )?;
     ensure!([Refusal::WrongHost, Refusal::WrongRole].map(|why| client.refused(why)) == [1, 1]);
 
     let squatter = as_user(NOBODY, || Ok(std::net::TcpListener::bind("127.0.0.1:0")?))?;
     let taken = Server { address: squatter.local_addr()?, ..third };
-    fails_with(
-        "belongs to local user 65534",
+    ensure_error(
         as_user(NOBODY - 1, || taken.ask(&Trust::none(), 0, ping())),
+        "belongs to local user 65534",
     )
 }
 
@@ -199,8 +200,7 @@ fn wrong_requests(fixture: &Fixture) -> Result<()> {
         (&mds, "wrong_role"),
         (&outsider, "foreign_group"),
     ] {
-        let said = raft(who)?;
-        ensure!(said.contains("not known as a member"), "{said}");
+        ensure_contains(&raft(who)?, "not known as a member")?;
         server.counts(DENIED, reason, || ask(who, beat(copyset, server.id)).map(drop))?;
     }
     ensure!(fixture.cluster.chunkservers[0].log()?.contains("request refused"));
@@ -218,15 +218,13 @@ fn wrong_relays(fixture: &Fixture) -> Result<()> {
         (&gateway, 0, server.id, "shares no copyset"),
         (&member, fixture.chunkserver(2)?.id, peer.id, "only gateways and workers"),
     ] {
-        fails_with(why, server.ask(trust, from, relay(to)).and_then(unless_refusal))?;
+        ensure_error(server.ask(trust, from, relay(to)).and_then(unless_refusal), why)?;
     }
 
     // The target would take plain text for a request of the relay's own user.
     let stream = gateway.connect(server.address, server.role);
     ensure!(server.converse(stream, &gateway, 0, vec![relay(peer.id), plain_text()]).is_err());
-    wait_until("the relay to say why", RECOVERY_LIMIT, || {
-        Ok(fixture.cluster.chunkservers[0].log()?.contains("only TLS is relayed").then_some(()))
-    })
+    fixture.cluster.chunkservers[0].wait_for_log("only TLS is relayed", RECOVERY_LIMIT)
 }
 
 fn unless_refusal(answer: Frame) -> Result<Frame> {
@@ -274,17 +272,9 @@ fn keys_change(fixture: &Fixture, load: &Workload) -> Result<()> {
         let before = broken();
         // A link between followers is down for up to a second. It is then made with the new keys,
         // and needs a further renewal to break.
-        wait_until("six links to be made anew", RECOVERY_LIMIT, || {
-            cluster.spline(&[
-                "host",
-                "renew",
-                "gateway",
-                "chunkserver2",
-                "chunkserver3",
-                "--wait",
-                "60s",
-            ])?;
-            Ok((broken() >= before + 6.0).then_some(()))
+        eventually("six links to be made anew", || {
+            cluster.run("host renew gateway chunkserver2 chunkserver3 --wait 60s")?;
+            Ok(broken() >= before + 6.0)
         })?;
         load.wait_for_progress(PROGRESS)?;
     }
@@ -302,10 +292,10 @@ fn keys_change(fixture: &Fixture, load: &Workload) -> Result<()> {
 fn backup_is_read(Fixture { cluster, keys }: &Fixture) -> Result<()> {
     let config = keys.join(cluster, "backups", "gateway")?;
     let mut refused = cluster.start_worker(&config)?;
-    wait_until("the worker to be refused, and a warning", RECOVERY_LIMIT, || {
+    eventually("the worker to be refused, and a warning", || {
         let status = cluster.spline(&["cluster", "status"])?.to_string();
         let is_told = status.contains("spline host add backups --role worker");
-        Ok((is_told && refused.log()?.contains("it lacks the role worker")).then_some(()))
+        Ok(is_told && refused.log()?.contains("it lacks the role worker"))
     })?;
     refused.kill9()?;
 
@@ -318,13 +308,7 @@ fn backup_is_read(Fixture { cluster, keys }: &Fixture) -> Result<()> {
     io("small", nbd::Kind::Write, &[7; 4096])?;
     cluster.add_store("store")?;
     let backup = cluster.spline(&["backup", "create", "small"])?;
-    cluster.spline(&[
-        "backup",
-        "restore",
-        backup["id"].as_str().context("no id")?,
-        "copy",
-        "--lazy",
-    ])?;
+    cluster.spline(&["backup", "restore", &id_of(&backup)?, "copy", "--lazy"])?;
     ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);
     cluster.spline(&["flatten", "copy"])?;
     ensure!(io("copy", nbd::Kind::Read, &[])? == [7; 4096]);

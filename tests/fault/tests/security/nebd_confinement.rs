@@ -3,8 +3,9 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Process, Rig, binaries, metrics, ports, vhost, wait_until};
+use spline_fault::{eventually, retry};
+use spline_harness::nbd::Connection;
+use spline_harness::{Process, Rig, binaries, ensure_contains, metrics, ports, vhost};
 use std::fs::Permissions;
 use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -37,14 +38,12 @@ fn start(
     nebd.add_arguments(&["--shared"]);
     nebd.add_arguments(more);
     nebd.start()?;
-    let client = wait_until("the export to serve", RECOVERY_LIMIT, || {
+    let client = retry("the export to serve", || {
         nebd.assert_running()?;
-        Connection::open(&socket, "", Duration::from_secs(10)).map(Some)
+        Connection::open(&socket, "", Duration::from_secs(10))
     })?;
     // By now, all its threads run.
-    wait_until("the device to serve", RECOVERY_LIMIT, || {
-        vhost::answers(&dir.join("device.sock")).map(Some)
-    })?;
+    retry("the device to serve", || vhost::answers(&dir.join("device.sock")))?;
     Ok((nebd, client, socket, metrics))
 }
 
@@ -80,7 +79,7 @@ fn a_nebd_that_serves_has_given_up_what_it_does_not_need() -> anyhow::Result<()>
     let rig = Rig::file()?;
     let volume = rig.create("disk", SIZE)?;
     let (mut nebd, mut client, socket, metrics) = start(rig.dir(), &volume, &[])?;
-    client.succeed(Kind::Write, 0, BLOCK, &[1; BLOCK as usize])?;
+    client.write(0, &[1; BLOCK as usize])?;
     // 2 means that a seccomp filter is active.
     expect(&nebd, &[("Seccomp:", "2"), ("NoNewPrivs:", "1")])?;
     ensure!(layer(metrics, "landlock")? == 1.0 && layer(metrics, "seccomp")? == 1.0);
@@ -100,10 +99,8 @@ fn a_nebd_that_serves_has_given_up_what_it_does_not_need() -> anyhow::Result<()>
 
 fn refused(mut nebd: Process, why: &str) -> anyhow::Result<()> {
     nebd.start()?;
-    wait_until("it to end", RECOVERY_LIMIT, || Ok((!nebd.is_running()?).then_some(())))?;
-    let log = nebd.log()?;
-    ensure!(log.contains(why), "{log}");
-    Ok(())
+    eventually("it to end", || Ok(!nebd.is_running()?))?;
+    ensure_contains(&nebd.log()?, why)
 }
 
 mod system {
@@ -138,14 +135,13 @@ mod system {
         ensure!(layer(metrics, "user")? == 1.0);
         ensure!(std::fs::metadata(&socket)?.uid() == NOBODY, "its group may connect");
 
-        client.succeed(Kind::Write, 0, BLOCK, &[7; BLOCK as usize])?;
+        client.write(0, &[7; BLOCK as usize])?;
         let before = made()?;
-        gateway.kill9()?;
-        gateway.start()?;
-        ensure!(client.succeed(Kind::Read, 0, BLOCK, &[])? == [7; BLOCK as usize]);
-        wait_until("it to reach the gateway by a new socket", RECOVERY_LIMIT, || {
+        gateway.restart()?;
+        ensure!(client.read(0, BLOCK)? == [7; BLOCK as usize]);
+        eventually("it to reach the gateway by a new socket", || {
             let up = metrics::sum(metrics, "spline_nebd_link_connects_total")?;
-            Ok((made()? != before && up >= 4.0).then_some(()))
+            Ok(made()? != before && up >= 4.0)
         })?;
         nebd.terminate(RECOVERY_LIMIT)?;
         ensure!(!socket.exists());

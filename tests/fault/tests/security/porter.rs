@@ -3,8 +3,9 @@
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+use spline_fault::eventually;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::{Export, Rig, wait_until};
 
 const SIZE: u64 = 16 << 20;
@@ -36,7 +37,7 @@ fn send(process: u32, signal: Signal) -> anyhow::Result<()> {
 }
 
 fn ends(process: u32) -> anyhow::Result<()> {
-    wait_until("a porter to end", RECOVERY_LIMIT, || Ok((!lives(process)).then_some(())))
+    eventually("a porter to end", || Ok(!lives(process)))
 }
 
 fn kill(process: u32) -> anyhow::Result<()> {
@@ -49,14 +50,14 @@ fn a_client_keeps_its_disk_when_porters_die_and_none_outlives_a_killed_nebd() ->
     let mut rig = Rig::file_unlent()?;
     let mut export = rig.serve("disk", SIZE)?;
     let mut client = Connection::open(&export.socket, "", RECOVERY_LIMIT)?;
-    client.succeed(Kind::Write, 0, 4096, &BLOCK)?;
+    client.write(0, &BLOCK)?;
     let [mut porter, standby] = porters(&export)?;
     kill(standby)?;
     for _ in 0..2 {
         let standby = child_of(porter)?;
         kill(std::mem::replace(&mut porter, standby))?;
         rig.gateway_mut().restart()?;
-        ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == BLOCK);
+        ensure!(client.read(0, 4096)? == BLOCK);
     }
     ensure!(export.nebd.log()?.contains("its standby continues"));
     ensure!(status(porter).contains("Seccomp:\t2"), "{}", status(porter));
@@ -86,7 +87,7 @@ fn a_nebd_without_any_porter_serves_until_it_needs_one_and_then_makes_way() -> a
     let [porter, standby] = porters(&export)?;
     send(porter, Signal::STOP)?;
     kill(standby).and_then(|()| kill(porter))?;
-    Connection::open(&export.socket, "", RECOVERY_LIMIT)?.succeed(Kind::Write, 0, 4096, &BLOCK)?;
+    Connection::open(&export.socket, "", RECOVERY_LIMIT)?.write(0, &BLOCK)?;
     rig.gateway_mut().restart()?;
     ensure!(export.nebd.wait_for_end(RECOVERY_LIMIT)?.code() == Some(1));
     ensure!(export.nebd.log()?.contains("only a new nebd can reach the gateway"));

@@ -10,12 +10,11 @@ mod restore;
 use crate::caller::{Server, trust_in};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use spline_fault::history::History;
 use spline_fault::operator::{insist, list, stop};
 use spline_fault::tls_cluster::{self, Keys};
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, Workload, verify};
+use spline_fault::workload::{EXPORT_BYTES, Workload, verify};
 use spline_foreign::{HIDDEN, INTRUDER, Target};
-use spline_harness::{Cluster, Export, Host, nbd, ports, seed};
+use spline_harness::{Cluster, Export, Host, ports, seed};
 use spline_trust::{Role, Trust};
 use spline_types::{TenantId, VolumeId};
 
@@ -72,7 +71,7 @@ impl Fixture {
     fn start_guest(&self, host: &Host, volume: &str) -> Result<Guest> {
         self.spline(&format!("volume create {volume} {EXPORT_BYTES}"))?;
         let export = host.nbd(volume, &[])?;
-        let load = Workload::start_with(1, &export.socket, volume, History::new(BLOCKS), seed()?);
+        let load = Workload::shallow(1, &export, seed()?);
         let guest = Guest { load: load.paced(), export };
         guest.goes_on().map(|()| guest)
     }
@@ -153,7 +152,7 @@ fn foreign_volumes(fixture: &Fixture) -> Result<Vec<Target>> {
     // Only the copysets of its segments serve a public image.
     let mut image = fixture.cluster.export("public/image", false)?;
     let mut disk = image.connect()?;
-    disk.succeed(nbd::Kind::Write, 0, 512, &[7; 512])?;
+    disk.write(0, &[7; 512])?;
     disk.close()?;
     stop(&mut image.nebd)?;
 

@@ -1,9 +1,10 @@
 //! Backups to a directory: lazy volumes, stores that change, layers and damage.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use spline_fault::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
-use spline_fault::volume_io;
+use spline_fault::wait::join;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, volume_io};
 use spline_harness::nbd::{Kind, errno};
 use spline_harness::{Cluster, Process, binaries, wait_until};
 use std::ffi::OsString;
@@ -48,14 +49,13 @@ fn a_lazy_volume_waits_for_its_worker_and_its_store() -> anyhow::Result<()> {
     std::fs::create_dir(&fixture.store)?;
     let metrics = spline_harness::ports::free(1)?[0];
     fixture.worker = fixture.cluster.start_worker(&format!("metrics_listen = \"{metrics}\""))?;
-    wait_until("the worker to miss the store", RECOVERY_LIMIT, || {
+    eventually("the worker to miss the store", || {
         let refused = r#"spline_worker_requests_total{kind="read",outcome="unavailable""#;
-        Ok((spline_harness::metrics::sum(metrics, refused)? > 0.0).then_some(()))
+        Ok(spline_harness::metrics::sum(metrics, refused)? > 0.0)
     })?;
     ensure!(!guest.is_finished(), "the guest must wait");
     std::fs::rename(&unmounted, &fixture.store)?;
-    wait_until("the guest to go on", RECOVERY_LIMIT, || Ok(guest.is_finished().then_some(())))?;
-    let (model, mut client) = guest.join().ok().context("the guest has panicked")??;
+    let (model, mut client) = join("the guest to go on", guest)?;
 
     fixture.run("flatten lazy")?;
     fixture.sweep_until_empty()?;
@@ -114,10 +114,10 @@ fn a_worker_that_sees_another_directory_gets_no_work_for_the_store() -> anyhow::
 
     let other_marker = "spline-store 1\n000000000000000000000000000000ab\n";
     std::fs::write(wrong.join("store/spline1/store.id"), other_marker)?;
-    wait_until("the status to name the worker", RECOVERY_LIMIT, || {
+    eventually("the status to name the worker", || {
         let warnings = cluster.run("cluster status")?["warnings"].to_string();
         let is_named = warnings.contains(&listen[1].to_string());
-        Ok((is_named && warnings.contains("store_differs")).then_some(()))
+        Ok(is_named && warnings.contains("store_differs"))
     })
 }
 
@@ -157,9 +157,9 @@ fn backups_of_a_clone_and_of_a_lazy_volume_hold_their_layers() -> anyhow::Result
     ensure!(told["base"] == of_lazy, "{told}");
 
     fixture.run(&format!("backup rm {of_child} --yes"))?;
-    wait_until("the first backup to be swept", RECOVERY_LIMIT, || {
+    eventually("the first backup to be swept", || {
         fixture.run("backup sweep")?;
-        Ok(objects(&fixture.store, &format!("/d/{of_child}"))?.is_empty().then_some(()))
+        Ok(objects(&fixture.store, &format!("/d/{of_child}"))?.is_empty())
     })?;
     fixture.restores_to(&of_lazy, &lazy)?;
     fixture.restores_to(&id_of(&told)?, &later)

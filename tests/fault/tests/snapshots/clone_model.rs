@@ -85,10 +85,7 @@ impl OpenVolume {
     fn compare(&mut self, range: Range<u64>) -> anyhow::Result<()> {
         for (at, expected) in self.model.parts(range) {
             let name = &self.export.volume;
-            let read = self
-                .client
-                .succeed(Kind::Read, at, expected.len() as u32, &[])
-                .context(name.clone())?;
+            let read = self.client.read(at, expected.len() as u32).context(name.clone())?;
             let first = || {
                 (at..)
                     .zip(read.iter().zip(&*expected))
@@ -102,7 +99,7 @@ impl OpenVolume {
     fn write(&mut self, range: Range<u64>, random: &mut StdRng) -> anyhow::Result<()> {
         self.model.parts(range).try_for_each(|(at, data)| {
             random.fill(data);
-            self.client.succeed(Kind::Write, at, data.len() as u32, data).map(drop)
+            self.client.write(at, data)
         })
     }
 

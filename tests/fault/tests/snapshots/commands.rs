@@ -4,9 +4,8 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 use spline_fault::shell::Shell;
-use spline_fault::volume_io;
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Shape, wait_until};
+use spline_fault::{eventually, volume_io};
+use spline_harness::{Cluster, Shape};
 
 #[test]
 fn commands_may_be_repeated_and_say_why_not() -> anyhow::Result<()> {
@@ -143,9 +142,7 @@ fn deletion(sh: &Shell) -> anyhow::Result<()> {
         ensure!(volume_io::content(&sh.0, clone)?.starts_with(b"first"), "{clone}");
         sh.json(&format!("volume rm {clone} -y"))?;
     }
-    wait_until("hidden snapshots to go", RECOVERY_LIMIT, || {
-        Ok((sh.json("snap ls --all")? == json!([])).then_some(()))
-    })
+    eventually("hidden snapshots to go", || Ok(sh.json("snap ls --all")? == json!([])))
 }
 
 #[test]

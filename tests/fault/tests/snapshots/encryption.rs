@@ -4,12 +4,11 @@ use crate::old_metadata;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use spline_fault::backup_fixture::{BackupFixture, MIB, Model, objects};
-use spline_fault::history::History;
 use spline_fault::operator::{insist, wait_for_warning};
-use spline_fault::volume_io;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
+use spline_fault::workload::{EXPORT_BYTES, Workload, verify};
+use spline_fault::{eventually, retry, volume_io};
 use spline_harness::nbd::Kind;
-use spline_harness::{Cluster, Export, Host, Rig, wait_until};
+use spline_harness::{Cluster, Export, Host, Rig, ensure_contains};
 use std::fs;
 use std::process::Command;
 
@@ -66,7 +65,7 @@ fn keys_are_rotated_and_restore_a_lost_cluster() -> Result<()> {
     let cluster = volume_io::start()?.with_key_dir()?;
     let new = BackupFixture { worker: cluster.start_worker("")?, cluster, store: old.store };
     let add_store = format!("backup store add local {}", new.store.display());
-    wait_until("a worker to test the store", RECOVERY_LIMIT, || new.run(&add_store).map(Some))?;
+    retry("a worker to test the store", || new.run(&add_store))?;
     let restore = format!("backup restore {backup} disk --wait");
     new.says(&restore, 1, "lacks its wrapping key")?;
     fs::create_dir(new.cluster.key_dir())?;
@@ -95,8 +94,7 @@ fn a_host_without_the_right_key_is_refused_and_fences_nobody() -> Result<()> {
         (Some("password".into()), "64 hexadecimal digits"),
     ] {
         content.iter().try_for_each(|text| fs::write(keys.join("main.key"), text))?;
-        let said = Export::refused_by_force(&host.dir, &host.socket, "disk")?;
-        ensure!(said.contains(words), "{said}");
+        ensure_contains(&Export::refused_by_force(&host.dir, &host.socket, "disk")?, words)?;
         model.write(&mut client, 0, 4096)?;
     }
 
@@ -132,7 +130,7 @@ fn a_guest_whose_gateway_has_lost_the_key_counts_as_waiting() -> Result<()> {
 fn the_history_holds_through_an_upgrade_and_a_kill() -> Result<()> {
     let mut rig = Rig::Cluster(Box::new(volume_io::start()?.encrypted()?));
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export, 1);
 
     workload.wait_for_progress(PROGRESS)?;
     rig.upgrade(None)?;
@@ -152,8 +150,8 @@ fn a_found_snapshot_of_a_deleted_volume_can_be_declared_plain() -> Result<()> {
     let id = cluster.spline(&["volume", "info", "a"])?["id"].as_u64().context("an id")?;
     cluster.spline(&["snapshot", "create", "a@s"])?;
     cluster.spline(&["volume", "rm", "a", "--yes", "--purge", "--snapshots", "keep"])?;
-    wait_until("the copysets to hear of the deletion", RECOVERY_LIMIT, || {
-        Ok((cluster.spline(&["df"])?[0]["snapshot_bytes"].as_u64() > Some(0)).then_some(()))
+    eventually("the copysets to hear of the deletion", || {
+        Ok(cluster.spline(&["df"])?[0]["snapshot_bytes"].as_u64() > Some(0))
     })?;
 
     old_metadata::restore(&mut cluster, &backup)?;
@@ -180,14 +178,13 @@ fn restored_metadata_never_takes_ciphertext_for_data() -> Result<()> {
     let export = cluster.export("open", false)?;
 
     old_metadata::restore(&mut cluster, &backup)?;
-    wait_until("the gateway to report its volume", RECOVERY_LIMIT, || {
-        Ok((cluster.spline(&["volume", "info", "open"])?["key"] == "main").then_some(()))
+    eventually("the gateway to report its volume", || {
+        Ok(cluster.spline(&["volume", "info", "open"])?["key"] == "main")
     })?;
     volume_io::close(&cluster, export)?;
     model.ensure_in(&cluster, "open")?;
 
     let found = format!("found-{closed}");
     let said = Export::refused(cluster.dir(), &cluster.gateway_socket(), &found)?;
-    ensure!(said.contains("newer than the restored metadata"), "{said}");
-    Ok(())
+    ensure_contains(&said, "newer than the restored metadata")
 }

@@ -9,22 +9,17 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
-use spline_harness::{Cluster, Export, Rig, Shape, Tool, VhostExport, tempdir, wait_calmly};
+use spline_harness::{Cluster, Export, Rig, Shape, Tool, tempdir, wait_calmly};
 use std::path::Path;
 
 const BLOCK: u32 = 4096;
 
 fn write(client: &mut Connection, byte: u8) -> anyhow::Result<()> {
-    client.succeed(Kind::Write, 0, BLOCK, &[byte; BLOCK as usize]).map(drop)
+    client.write(0, &[byte; BLOCK as usize])
 }
 
 fn read(client: &mut Connection) -> anyhow::Result<u8> {
-    Ok(client.succeed(Kind::Read, 0, BLOCK, &[])?[0])
-}
-
-fn cluster_of(rig: &Rig) -> &Cluster {
-    let Rig::Cluster(cluster) = rig else { unreachable!("a cluster") };
-    cluster
+    Ok(client.read(0, BLOCK)?[0])
 }
 
 /// Makes `vm1@a`, which begins with ones, while `vm1` begins with twos.
@@ -44,7 +39,7 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
     std::fs::write(&file, &image)?;
     let volume = cluster.serve("vm1", "20M")?;
     let mut writer = volume.connect()?;
-    writer.succeed(Kind::Write, at as u64, 131_072, &image[at..at + 131_072])?;
+    writer.write(at as u64, &image[at..at + 131_072])?;
     cluster.spline(&["snapshot", "create", "vm1@a"])?;
     writer.succeed(Kind::Trim, 0, 20 << 20, &[])?;
     write(&mut writer, 2)?;
@@ -72,12 +67,7 @@ fn several_hosts_export_a_snapshot_for_reading_only() -> anyhow::Result<()> {
         ensure!(export.connect()?.call(Kind::Write, 0, 512, &[3; 512])?.0 == errno::EPERM);
     }
 
-    let guests = VhostExport::start(
-        cluster.dir(),
-        &cluster.gateway_socket(),
-        "vm1@a",
-        DeviceOptions::default(),
-    )?;
+    let guests = cluster.export_to_guest("vm1@a", DeviceOptions::default())?;
     let options = OpenOptions { queues: 1, queue_size: 128, read_only: true, memory: 1 << 20 };
     let mut disk = VirtioDisk::open(&guests.socket, options)?;
     let (slot, mut answers, mut data) = (disk.buffer(0, &[131_072])?, Vec::new(), vec![0; 131_072]);
@@ -119,8 +109,8 @@ fn an_export_keeps_its_snapshot_whatever_becomes_of_the_name() -> anyhow::Result
     rig.gateway_mut().restart()?;
     ensure!(read(&mut client)? == 1, "after a kill");
     client.close()?;
-    volume_io::close(cluster_of(&rig), export)?;
-    ensure!(volume_io::content(cluster_of(&rig), "vm1@a")?[0] == 2);
+    volume_io::close(rig.as_cluster(), export)?;
+    ensure!(volume_io::content(rig.as_cluster(), "vm1@a")?[0] == 2);
     Ok(())
 }
 
@@ -176,7 +166,7 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
         write(&mut client, 0)?;
         let upgrading = rig.begin_upgrade(Some(&binary))?;
         let heir = reached(&binary)?;
-        let mut cut = cluster_of(&rig).command(&["snapshot", "create", name])?;
+        let mut cut = rig.as_cluster().command(&["snapshot", "create", name])?;
         let begun = std::time::Instant::now();
         let cutting = std::thread::spawn(move || spline_harness::tool::run(&mut cut));
         (1..=30).try_for_each(|byte| write(&mut client, byte))?;
@@ -191,10 +181,10 @@ fn a_cut_waits_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
             Ok(_) => ensure!(!is_early, "cut behind the back of the old process"),
             // On a slow disk, the writes take longer than a cut waits for a gateway.
             Err(error) if begun.elapsed() < CUT_PATIENCE => return Err(error),
-            Err(_) => drop(cluster_of(&rig).spline(&["snapshot", "create", name])?),
+            Err(_) => drop(rig.as_cluster().spline(&["snapshot", "create", name])?),
         }
         write(&mut client, 99)?;
-        ensure!(volume_io::content(cluster_of(&rig), name)?[0] == 30, "{name}");
+        ensure!(volume_io::content(rig.as_cluster(), name)?[0] == 30, "{name}");
     }
     Ok(())
 }

@@ -116,28 +116,26 @@ impl Fixture {
         );
         cluster.add_store(STORE)?;
 
-        let (disks, snapshots, backups, names, cuts, refused, most_used) = Default::default();
-        let (copied, restores, lost_cells, rotten_blocks, most_mib) = Default::default();
         let random = StdRng::seed_from_u64(seed);
         let mut fixture = Self {
-            disks,
-            snapshots,
-            backups,
+            disks: Vec::new(),
+            snapshots: Vec::new(),
+            backups: Vec::new(),
             workers,
             _other_gateway,
             gateways,
             cluster,
             random,
             is_soak,
-            names,
-            copied,
-            restores,
-            lost_cells,
-            rotten_blocks,
-            cuts,
-            refused,
-            most_used,
-            most_mib,
+            names: 0,
+            copied: 0,
+            restores: 0,
+            lost_cells: 0,
+            rotten_blocks: 0,
+            cuts: 0,
+            refused: 0,
+            most_used: 0.0,
+            most_mib: 0,
         };
 
         fixture.add_disk(0)?;

@@ -51,12 +51,8 @@ impl Site {
 
     fn content(&self, name: &str) -> Result<Vec<u8>> {
         let file = self.cluster.dir().join("content");
-        tool::run(&mut self.cluster.command(&[
-            "volume",
-            "save",
-            name,
-            &file.to_string_lossy(),
-        ])?)?;
+        let save = ["volume", "save", name, &file.to_string_lossy()];
+        tool::run(&mut self.cluster.command(&save)?)?;
         let content = fs::read(&file)?;
         fs::remove_file(file)?;
         Ok(content)
@@ -114,7 +110,7 @@ impl<'a> Guest<'a> {
     fn write(&mut self, offset: usize, bytes: usize) -> Result<()> {
         let data = &mut self.content[offset..offset + bytes];
         rand::rng().fill(data);
-        self.connection.succeed(Kind::Write, offset as u64, bytes as u32, data).map(drop)
+        self.connection.write(offset as u64, data)
     }
 
     /// Random blocks, a sector, and a discard.

@@ -2,6 +2,7 @@
 //! catalogue.
 
 use anyhow::{Context, ensure};
+use spline_fault::retry;
 use spline_fault::volume_io::{close, content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
@@ -16,7 +17,7 @@ pub(crate) fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()
     fs::remove_dir_all(cluster.metadata_dir(0))?;
     tool::run(cluster.mds.command().arg("restore").arg(source))?;
     cluster.mds.start()?;
-    wait_until("the recovery", RECOVERY_LIMIT, || cluster.create_volume("probe", "1M").map(Some))
+    retry("the recovery", || cluster.create_volume("probe", "1M"))
 }
 
 fn has_snapshots(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
@@ -54,7 +55,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     close(&cluster, disk)?;
     cluster.spline(&["clone", "disk@new", "open"])?;
     let open = cluster.export("open", false)?;
-    open.connect()?.succeed(Kind::Write, 0, 4096, &[4; 4096])?;
+    open.connect()?.write(0, &[4; 4096])?;
     let closed = cluster.spline(&["clone", "disk@old", "closed"])?["volume"]["id"].clone();
     write(&cluster, "closed", 0, &[5; 4096])?;
     // Its parent has no segment where it is written, and nobody reads or writes that parent after
@@ -77,21 +78,18 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     has_snapshots(&cluster, &["old", "found-3"])?;
     reads(&cluster, "disk@found-3", 3, 3)?;
     cluster.spline(&["snapshot", "create", "open@after"])?;
-    open.connect()?.succeed(Kind::Write, 0, 4096, &[6; 4096])?;
+    open.connect()?.write(0, &[6; 4096])?;
     reads(&cluster, "open@after", 4, 3)?;
     let lost = cluster.export(&format!("found-{closed}"), true)?;
-    ensure!(lost.connect()?.succeed(Kind::Read, 0, 4096, &[])? == [5; 4096]);
+    ensure!(lost.connect()?.read(0, 4096)? == [5; 4096]);
     for offset in [4096, 16 << 20] {
         let mut guest = lost.connect()?;
-        ensure!(guest.succeed(Kind::Read, offset, 4096, &[]).is_err(), "offset={offset}");
-        guest.succeed(Kind::Read, 0, 4096, &[])?;
+        ensure!(guest.read(offset, 4096).is_err(), "offset={offset}");
+        guest.read(0, 4096)?;
     }
     close(&cluster, lost)?;
     let lost = cluster.export(&format!("found-{beside}"), true)?;
-    ensure!(
-        lost.connect()?.succeed(Kind::Read, 0, 4096, &[]).is_err(),
-        "zeros in place of the parent"
-    );
+    ensure!(lost.connect()?.read(0, 4096).is_err(), "zeros in place of the parent");
     close(&cluster, lost)?;
 
     let catalogue = wait_until("the catalogue of before to be set aside", RECOVERY_LIMIT, || {
@@ -110,10 +108,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     }
     let beside = cluster.export("beside", true)?;
     for (offset, byte) in [(0, 7), (1 << 30, 8)] {
-        ensure!(
-            beside.connect()?.succeed(Kind::Read, offset, 4096, &[])? == [byte; 4096],
-            "offset={offset}"
-        );
+        ensure!(beside.connect()?.read(offset, 4096)? == [byte; 4096], "offset={offset}");
     }
     cluster.spline(&["snapshot", "rollback", "disk@old", "--force"])?;
     reads(&cluster, "disk", 2, 2)

@@ -2,6 +2,8 @@
 //! was killed.
 
 use anyhow::{Context, ensure};
+use spline_fault::backup_fixture::id_of;
+use spline_fault::eventually;
 use spline_fault::volume_io::{content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
@@ -21,13 +23,12 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
     for kind in kinds {
         cluster.spline(&[kind, "schedule", "v", "every", "1s", "keep", "2"])?;
     }
-    cluster.mds.kill9()?;
-    cluster.mds.start()?;
+    cluster.mds.restart()?;
 
     let list =
         |kind, what| cluster.spline(&[kind, what, "v"])?.as_array().cloned().context("no list");
     let mut seen = [BTreeSet::new(), BTreeSet::new()];
-    wait_until("one of each kind to expire", RECOVERY_LIMIT, || {
+    eventually("one of each kind to expire", || {
         let mut have_expired = true;
         for (kind, seen) in kinds.iter().zip(&mut seen) {
             let eras: BTreeSet<_> =
@@ -35,7 +36,7 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
             seen.extend(eras.iter().copied());
             have_expired &= seen.len() > eras.len();
         }
-        Ok(have_expired.then_some(()))
+        Ok(have_expired)
     })?;
     // Nothing more is made, so that what is left can be counted.
     for kind in kinds {
@@ -57,19 +58,13 @@ fn keep_the_newest_and_what_was_made_by_hand() -> anyhow::Result<()> {
             == data
     );
     cluster.spline(&["backup", "sweep"])?;
-    cluster.spline(&[
-        "backup",
-        "restore",
-        newest[1]["id"].as_str().context("no id")?,
-        "r",
-        "--lazy",
-    ])?;
+    cluster.spline(&["backup", "restore", &id_of(&newest[1])?, "r", "--lazy"])?;
     ensure!(content(&cluster, "r")? == data, "the backup that first held the data has expired");
 
     worker.terminate(RECOVERY_LIMIT)?;
-    wait_until("the status to miss the worker", RECOVERY_LIMIT, || {
+    eventually("the status to miss the worker", || {
         let warnings = cluster.spline(&["cluster", "status"])?["warnings"].to_string();
-        Ok((warnings.contains("no_worker") && warnings.contains("backup_unserved")).then_some(()))
+        Ok(warnings.contains("no_worker") && warnings.contains("backup_unserved"))
     })?;
     for kind in kinds {
         ensure!(list(kind, "schedule")?[0]["rule"] == "every 366d at 00:00 keep 2 last");

@@ -4,6 +4,8 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use spline_fault::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
+use spline_fault::eventually;
+use spline_fault::operator::list;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use std::io::{BufRead, BufReader};
@@ -20,11 +22,7 @@ fn slow_fixture() -> anyhow::Result<(BackupFixture, Model)> {
 fn half_done(fixture: &BackupFixture, begun: &Value) -> anyhow::Result<u64> {
     wait_until("a task to be partly done", RECOVERY_LIMIT, || {
         let listed = fixture.run("task ls")?;
-        let task = listed["tasks"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|task| task["id"] == begun["task"]);
+        let task = list(&listed["tasks"]).iter().find(|task| task["id"] == begun["task"]);
         let bytes = |key: &str| task.and_then(|task| task["progress"][key].as_u64()).unwrap_or(0);
         ensure!((1..bytes("total_bytes")).contains(&bytes("done_bytes")), "{listed}");
         Ok(begun["task"].as_u64())
@@ -78,8 +76,8 @@ fn ctrl_c_ends_the_wait_and_cancel_ends_the_task() -> anyhow::Result<()> {
         fixture.run(&format!("task cancel {task}"))?;
         fixture.says(&format!("task wait {task}"), 1, "cancelled")?;
     }
-    wait_until("the worker to stop both", RECOVERY_LIMIT, || {
-        Ok((fixture.worker.log()?.matches("stopped").count() == 2).then_some(()))
+    eventually("the worker to stop both", || {
+        Ok(fixture.worker.log()?.matches("stopped").count() == 2)
     })?;
     fixture.sweep_until_empty()?;
     ensure!(
@@ -89,15 +87,14 @@ fn ctrl_c_ends_the_wait_and_cancel_ends_the_task() -> anyhow::Result<()> {
 
     // A worker that is stopped gives its tasks back.
     fixture.run("backup create vm --no-wait")?;
-    wait_until("a third attempt to begin", RECOVERY_LIMIT, || {
-        Ok((fixture
+    eventually("a third attempt to begin", || {
+        Ok(fixture
             .worker
             .log()?
             .lines()
             .filter(|line| line.contains("begins") && !line.contains("sweep"))
             .count()
             == 3)
-            .then_some(()))
     })?;
     ensure!(fixture.worker.terminate(RECOVERY_LIMIT)?.success());
     let listed = fixture.run("task ls")?;

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use spline_fault::shell::{Shell, ensure_refusal};
 use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::Kind;
 use spline_harness::wait_until;
 use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -79,7 +78,7 @@ fn files(sh: &Shell) -> anyhow::Result<()> {
 
     sh.json("snap create vm1@a")?;
     let export = sh.0.export("vm1", false)?;
-    export.connect()?.succeed(Kind::Write, 0, 5, b"guest")?;
+    export.connect()?.write(0, b"guest")?;
     assert_eq!(sh.json("volume save vm1 out")?["data_bytes"], (2 << 20) + 4096 + 512);
     volume_io::close(&sh.0, export)?;
 

@@ -1,11 +1,10 @@
 //! Deleted volumes stay in the trash until their time is over, or their pool needs the space.
 
 use anyhow::ensure;
+use spline_fault::eventually;
 use spline_fault::operator::list;
 use spline_fault::shell::Shell;
 use spline_fault::volume_io::{content, write};
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::wait_until;
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
@@ -91,9 +90,7 @@ fn a_deletion_in_a_nearly_full_pool_promises_nothing() -> anyhow::Result<()> {
 
     sh.0.create_volume("guest", "40M")?;
     write(&sh.0, "guest", 0, &vec![2; 32 * MIB + 4096])?;
-    wait_until("the warning", RECOVERY_LIMIT, || {
-        Ok(delete()?.contains("may purge it at once").then_some(()))
-    })
+    eventually("the warning", || Ok(delete()?.contains("may purge it at once")))
 }
 
 #[test]

@@ -5,9 +5,11 @@ use anyhow::{Context, anyhow, ensure};
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::operator::{
-    ensure_refused, insist, maintain, pull_disk, retire, wait_for_replicas, wait_until_healthy,
+    ensure_refused, insist, list, maintain, pull_disk, retire, wait_for_replicas,
+    wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, retry};
 use spline_harness::{Cluster, Export, Shape, Tool, wait_until};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,7 +64,7 @@ fn under_fio(
     is_done.store(true, Ordering::Release);
     outcome?;
 
-    wait_until("fio to end", RECOVERY_LIMIT, || Ok(load.is_finished().then_some(())))?;
+    eventually("fio to end", || Ok(load.is_finished()))?;
     let last = load.join().map_err(|_| anyhow!("panicked"))??;
 
     check_all_sound(&mut cluster)?;
@@ -102,12 +104,7 @@ fn two_chunkservers_join_and_two_old_ones_leave() -> anyhow::Result<()> {
 
 #[test]
 fn a_cluster_of_one_disk_gets_three_replicas() -> anyhow::Result<()> {
-    let shape = Shape {
-        chunkservers: Some(1),
-        mds_config: "replicas = 1\n",
-        chunkserver_config: CONFIG,
-        ..Shape::default()
-    };
+    let shape = Shape { chunkserver_config: CONFIG, ..Shape::one_disk() };
     under_fio(&shape, |cluster| {
         cluster.add_chunkserver_in(2, CONFIG)?;
         cluster.add_chunkserver_in(3, CONFIG)?;
@@ -170,24 +167,20 @@ fn a_cluster_that_doubles_gets_new_copysets_which_outlive_a_lost_zone() -> anyho
     clients.go_on()?;
 
     cluster.chunkservers[3..5].iter_mut().try_for_each(|server| server.kill9())?;
-    let lost = wait_until("the zone to be given up", RECOVERY_LIMIT, || {
-        cluster.spline(&["cluster", "rm", "zone=z4", "--lost"]).map(Some)
+    let lost = retry("the zone to be given up", || {
+        cluster.spline(&["cluster", "rm", "zone=z4", "--lost"])
     })?;
-    let lost: Vec<_> = lost["chunkservers"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|server| server["id"].as_u64())
-        .collect();
+    let lost: Vec<_> =
+        list(&lost["chunkservers"]).iter().filter_map(|server| server["id"].as_u64()).collect();
     assert_eq!(lost.len(), 2);
 
-    wait_until("its replicas to be rebuilt", RECOVERY_LIMIT, || {
+    retry("its replicas to be rebuilt", || {
         let members = cluster.status()?.members;
         ensure!(
             members.iter().all(|of| of.len() == 3 && !of.iter().any(|id| lost.contains(id))),
             "{members:?}"
         );
-        Ok(Some(()))
+        Ok(())
     })?;
     cluster.chunkservers.drain(3..5);
     clients.go_on()?;

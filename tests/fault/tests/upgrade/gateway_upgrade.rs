@@ -2,17 +2,13 @@
 //! nothing.
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::broken::{build, go_on, reached};
 use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, PROGRESS, RECOVERY_LIMIT, Workload};
+use spline_fault::{block, eventually};
 use spline_harness::nbd::Kind;
-use spline_harness::{Cluster, Process, Rig, Shape, Stalls, binaries, rounds, wait_until};
-use std::io::Write;
+use spline_harness::{Cluster, Process, Rig, Shape, Stalls, binaries, ensure_error, rounds};
 use std::path::{Path, PathBuf};
-
-/// Answers to wait for before and after each step.
-const PROGRESS: u64 = 100;
 
 /// New builds that fail before the commit, and what the command must report. Message kinds: 1
 /// hello, 4 proven, 9 prepared.
@@ -57,7 +53,7 @@ fn upgrade_under_load(mut rig: Rig, has_epochs: bool) -> anyhow::Result<()> {
     let (mut before, mut pid) = (epoch(&rig)?, rig.gateway().id());
 
     for round in 0..rounds(4) {
-        let workload = Workload::start(&export.socket, &export.volume, history, round as u64);
+        let workload = Workload::resume(&export, history, round as u64);
         workload.wait_for_progress(PROGRESS).context("before the upgrade")?;
         let told = rig.upgrade((round % 2 == 1).then_some(other.as_path()))?;
         ensure!(told["sessions"] == 1, "{told}");
@@ -70,14 +66,13 @@ fn upgrade_under_load(mut rig: Rig, has_epochs: bool) -> anyhow::Result<()> {
         ensure!(!has_epochs || now > before, "a session of its own: epoch={now} before={before}");
         (before, pid) = (now, new_pid);
     }
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
 
     // The last process is a normal gateway: it can be stopped and started again.
     let status = rig.gateway_mut().terminate(RECOVERY_LIMIT)?;
     ensure!(status.success(), "{status}");
     rig.gateway_mut().start()?;
-    Workload::start(&export.socket, &export.volume, history, 99).finish().map(drop)
+    Workload::resume(&export, history, 99).finish().map(drop)
 }
 
 #[test]
@@ -100,7 +95,7 @@ fn a_write_comes_late(mut rig: Rig) -> anyhow::Result<()> {
     let mut client = export.connect()?;
     block::store(&mut client, 0, 1)?;
     let (mut sender, mut receiver) = client.split()?;
-    let Rig::Cluster(cluster) = &rig else { unreachable!("a cluster") };
+    let cluster = rig.as_cluster();
     cluster.hold().arm(&block::fill(0, 2)[..256]);
     sender.send(Kind::Write, 7, 0, block::BYTES as u32, &block::fill(0, 2))?;
     cluster.hold().wait_until_held(RECOVERY_LIMIT)?;
@@ -109,12 +104,10 @@ fn a_write_comes_late(mut rig: Rig) -> anyhow::Result<()> {
     ensure!((answer.errno, answer.cookie) == (0, 7), "{answer:?}");
     let mut client = export.connect()?;
     block::store(&mut client, 0, 3)?;
-    let Rig::Cluster(cluster) = &mut rig else { unreachable!("a cluster") };
+    let cluster = rig.as_cluster_mut();
     let refused = cluster.metric_of_all(REFUSED);
     cluster.hold().release();
-    wait_until("the late write to be refused", RECOVERY_LIMIT, || {
-        Ok((cluster.metric_of_all(REFUSED) > refused).then_some(()))
-    })?;
+    eventually("the late write to be refused", || Ok(cluster.metric_of_all(REFUSED) > refused))?;
     ensure!(block::load(&mut client, 0)? == 3);
     cluster.chunkservers.iter_mut().try_for_each(Process::restart)?;
     ensure!(block::load(&mut client, 0)? == 3);
@@ -131,7 +124,7 @@ fn a_late_write_of_the_old_process_is_refused() {
 fn refuse(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let pid = rig.gateway().id();
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let workload = Workload::start(&export, 1);
 
     for (name, said) in FAILING.into_iter().chain(HANGING) {
         workload.wait_for_progress(PROGRESS)?;
@@ -156,8 +149,7 @@ fn refuse(mut rig: Rig) -> anyhow::Result<()> {
 
     // An upgrade still works after all these failures.
     rig.upgrade(None)?;
-    workload.wait_for_progress(PROGRESS)?;
-    workload.finish().map(drop)
+    workload.finish_after(PROGRESS)
 }
 
 #[test]
@@ -169,16 +161,13 @@ fn a_new_build_that_fails_leaves_files_served() {
 /// After the commit there is no way back: both processes end, and a new gateway must be started.
 fn die_after_the_commit(mut rig: Rig) -> anyhow::Result<()> {
     let export = rig.serve("disk", EXPORT_BYTES)?;
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let workload = Workload::start(&export, 1);
     workload.wait_for_progress(PROGRESS)?;
     // Message 10 is the commit, 11 hands over the first session.
     for name in ["dies-at-10", "dies-at-11"] {
         let binary = broken(&rig, name)?;
-        let refused = rig.upgrade(Some(&binary)).err().context("must fail")?;
-        ensure!(format!("{refused:#}").contains("after the commit"), "{refused:#}");
-        wait_until("the old one to end", RECOVERY_LIMIT, || {
-            Ok((!rig.gateway_mut().is_running()?).then_some(()))
-        })?;
+        ensure_error(rig.upgrade(Some(&binary)), "after the commit")?;
+        eventually("the old one to end", || Ok(!rig.gateway_mut().is_running()?))?;
         rig.gateway_mut().start()?;
         workload.wait_for_progress(PROGRESS)?;
     }

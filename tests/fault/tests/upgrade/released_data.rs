@@ -32,11 +32,11 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use spline_fault::block;
 use spline_fault::operator::insist;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::tool::Tool;
-use spline_harness::vhost::{DeviceOptions, VhostExport};
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
-use spline_harness::{Cluster, Export, Process, Shape, cluster, wait_until};
+use spline_harness::{Cluster, Export, Process, Shape, cluster, ensure_error, wait_until};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ const TIER: &str = "/tmp/spline-released-tier";
 
 /// Copies the whole content of an export to a file.
 fn copy(export: &Export, file: &Path) -> anyhow::Result<()> {
-    let uri = format!("nbd+unix:///{}?socket={}", export.volume, export.socket.display());
+    let uri = export.uri();
     // Keep holes, so that only the digest needs to read all bytes.
     Tool::new("nbdcopy").args([uri.as_ref(), file.as_os_str()]).run().map(drop)
 }
@@ -101,12 +101,7 @@ fn check_writes(file: &Path, blocks: u64, sent: u64, unanswered: &[u64]) -> anyh
 /// The block size that a guest sees. A file system that was made for another one can not be
 /// mounted.
 fn block_bytes(cluster: &Cluster, volume: &str) -> anyhow::Result<u64> {
-    let export = VhostExport::start(
-        cluster.dir(),
-        &cluster.gateway_socket(),
-        volume,
-        DeviceOptions::default(),
-    )?;
+    let export = cluster.export_to_guest(volume, DeviceOptions::default())?;
     let options = OpenOptions { queues: 1, queue_size: 16, read_only: false, memory: 1 << 20 };
     Ok(VirtioDisk::open(&export.socket, options)?.properties().block_size)
 }
@@ -162,8 +157,8 @@ fn opens_whole(release: &str) -> anyhow::Result<()> {
         }
         std::fs::remove_file(&file)?;
         let written = block::fill(1, 1);
-        client.succeed(Kind::Write, OFFSET, written.len() as u32, &written)?;
-        let read = client.succeed(Kind::Read, OFFSET, written.len() as u32, &[])?;
+        client.write(OFFSET, &written)?;
+        let read = client.read(OFFSET, written.len() as u32)?;
         ensure!(read == written, "volume={name} reads something else than what was written");
     }
 
@@ -175,16 +170,11 @@ fn can_be_cut(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     const BYTES: u32 = 1 << 20;
     let (export, snapshot) = (cluster.export(name, false)?, format!("{name}@old"));
     let mut client = export.connect()?;
-    let before = client.succeed(Kind::Read, 0, BYTES, &[])?;
+    let before = client.read(0, BYTES)?;
     cluster.spline(&["snapshot", "create", &snapshot])?;
-    client.succeed(Kind::Write, 0, block::BYTES as u32, &block::fill(0, 9))?;
+    client.write(0, &block::fill(0, 9))?;
     let shown = cluster.export(&snapshot, true)?;
-    let kept = Connection::open(&shown.socket, &snapshot, cluster::START_LIMIT)?.succeed(
-        Kind::Read,
-        0,
-        BYTES,
-        &[],
-    )?;
+    let kept = Connection::open(&shown.socket, &snapshot, cluster::START_LIMIT)?.read(0, BYTES)?;
     ensure!(kept == before, "the snapshot differs: name={snapshot}");
     Ok(())
 }
@@ -344,8 +334,7 @@ fn snapshots_clones_and_backups_of_d05b7a7_are_complete() -> anyhow::Result<()> 
         "cluster set trash_time=1d",
     ];
     for line in of_level_5 {
-        let said = format!("{:#}", cluster.run(line).expect_err(line));
-        ensure!(said.contains("spline cluster upgrade"), "{said}");
+        ensure_error(cluster.run(line), "spline cluster upgrade")?;
     }
     ensure!(cluster.run("df")?[0]["name"] == "default");
 

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use spline_fault::clients::Clients;
 use spline_fault::operator::{ensure_refused, insist, maintain, stop, wait_until_healthy};
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Process, Shape, wait_until};
+use spline_harness::{Cluster, Process, Shape};
 use std::fs;
 use std::path::Path;
 
@@ -117,15 +117,9 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     ensure!(version == 5, "checkpoints are written in version {version}");
 
     restart(&mut cluster.gateway, false)?;
-    wait_until("the older gateway to be refused", RECOVERY_LIMIT, || {
-        let log = cluster.gateway.log()?;
-        ensure!(
-            log.contains("the caller's build is too old for the cluster"),
-            "{}",
-            cluster.gateway.log_tail()
-        );
-        Ok(Some(()))
-    })?;
+    cluster
+        .gateway
+        .wait_for_log("the caller's build is too old for the cluster", RECOVERY_LIMIT)?;
     restart(&mut cluster.gateway, true)?;
     clients.finish(cluster)
 }

@@ -3,13 +3,11 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::broken::{build, go_on, reached};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
-use spline_harness::{Export, Rig, wait_until};
+use spline_fault::retry;
+use spline_fault::workload::{EXPORT_BYTES, PROGRESS, RECOVERY_LIMIT, Workload};
+use spline_harness::{Export, Rig, ensure_contains, wait_until};
 use std::path::Path;
 
-/// Answers to wait for before and after each step.
-const PROGRESS: u64 = 100;
 /// Time limit of an upgrade until its commit.
 const LIMIT: &str = "upgrade_limit = \"4s\"\n";
 
@@ -20,34 +18,22 @@ fn refused<T: std::fmt::Debug>(outcome: anyhow::Result<T>) -> anyhow::Result<Str
     }
 }
 
-fn mds(rig: &mut Rig) -> anyhow::Result<&mut spline_harness::Process> {
-    match rig {
-        Rig::Cluster(cluster) => Ok(&mut cluster.mds),
-        Rig::File { .. } => anyhow::bail!("a cluster is needed"),
-    }
-}
-
-fn before_the_proof() -> anyhow::Result<()> {
+#[test]
+fn an_upgrade_without_a_metadata_server_changes_nothing() -> anyhow::Result<()> {
     let mut rig = Rig::cluster_with(LIMIT)?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let pid = rig.gateway().id();
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
-    mds(&mut rig)?.kill9()?;
+    rig.as_cluster_mut().mds.kill9()?;
     let said = refused(rig.upgrade(None))?;
     ensure!(said.contains("phase=proof") && said.contains("metadata server"), "{said}");
     // The metadata server is still down, and the old gateway serves as before.
     workload.wait_for_progress(PROGRESS)?;
     ensure!(rig.gateway_status()?["pid"].as_u64() == pid.map(u64::from));
-    mds(&mut rig)?.start()?;
-    wait_until("the upgrade", RECOVERY_LIMIT, || rig.upgrade(None).map(Some))?;
-    workload.wait_for_progress(PROGRESS)?;
-    workload.finish().map(drop)
-}
-
-#[test]
-fn an_upgrade_without_a_metadata_server_changes_nothing() {
-    before_the_proof().expect("the old one goes on");
+    rig.as_cluster_mut().mds.start()?;
+    retry("the upgrade", || rig.upgrade(None))?;
+    workload.finish_after(PROGRESS)
 }
 
 /// The metadata server is lost after the new process has proved that it can reach it, and before it
@@ -55,40 +41,36 @@ fn an_upgrade_without_a_metadata_server_changes_nothing() {
 /// keeps serving, until the metadata server tells it the next epoch.
 fn in_doubt(rig: &mut Rig, export: &Export) -> anyhow::Result<Workload> {
     let pid = rig.gateway().id();
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 2).paced();
+    let workload = Workload::start(export, 2).paced();
     workload.wait_for_progress(PROGRESS)?;
     // Message 5 is the first one after the proof.
     let binary = build(rig.dir(), Path::new(env!("CARGO_BIN_EXE_broken_gateway")), "waits-at-5")?;
     let upgrading = rig.begin_upgrade(Some(&binary))?;
     reached(&binary)?;
-    mds(rig)?.kill9()?;
+    rig.as_cluster_mut().mds.kill9()?;
     go_on(&binary)?;
-    let said = refused(rig.end_upgrade(upgrading))?;
-    ensure!(said.contains("phase=preparation"), "{said}");
+    ensure_contains(&refused(rig.end_upgrade(upgrading))?, "phase=preparation")?;
     ensure!(rig.gateway_status()?["pid"].as_u64() == pid.map(u64::from), "the old one is there");
     workload.wait_for_progress(PROGRESS).context("the old one goes on")?;
     Ok(workload)
 }
 
-fn after_the_proof() -> anyhow::Result<()> {
+#[test]
+fn a_metadata_server_that_is_lost_after_the_proof_is_an_upgrade_that_fails() -> anyhow::Result<()> {
     let mut rig = Rig::cluster_with(LIMIT)?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let workload = in_doubt(&mut rig, &export)?;
-    mds(&mut rig)?.start()?;
+    rig.as_cluster_mut().mds.start()?;
     wait_until("the upgrade", RECOVERY_LIMIT, || Ok(rig.upgrade(None).ok()))?;
     workload.wait_for_progress(PROGRESS)?;
     ensure!(workload.reconnected() == 0, "clients were disconnected");
     workload.finish().map(drop)
 }
 
-#[test]
-fn a_metadata_server_that_is_lost_after_the_proof_is_an_upgrade_that_fails() {
-    after_the_proof().expect("the old one goes on");
-}
-
 /// The metadata server returns only for the next gateway, which does not know that the session is
 /// in doubt.
-fn stopped_in_doubt() -> anyhow::Result<()> {
+#[test]
+fn a_stop_while_nobody_knows_who_has_the_volume_is_a_stop() -> anyhow::Result<()> {
     let mut rig = Rig::cluster_with(LIMIT)?;
     let export = rig.serve("disk", EXPORT_BYTES)?;
     let workload = in_doubt(&mut rig, &export)?;
@@ -97,14 +79,9 @@ fn stopped_in_doubt() -> anyhow::Result<()> {
         .terminate(RECOVERY_LIMIT)
         .context("a stop waits for no metadata server")?;
     ensure!(status.success(), "status={status} log={}", rig.gateway().log_tail());
-    mds(&mut rig)?.start()?;
+    rig.as_cluster_mut().mds.start()?;
     rig.gateway_mut().start()?;
     workload.wait_for_progress(PROGRESS).context("the next gateway has the volume")?;
     ensure!(workload.reconnected() == 0, "clients were disconnected");
     workload.finish().map(drop)
-}
-
-#[test]
-fn a_stop_while_nobody_knows_who_has_the_volume_is_a_stop() {
-    stopped_in_doubt().expect("the next one has it");
 }

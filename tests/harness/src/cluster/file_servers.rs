@@ -22,18 +22,10 @@ impl Cluster {
     /// # Errors
     /// If it does not start.
     pub fn start_file_server(&self) -> anyhow::Result<FileServer> {
-        self.start_file_server_with_keys("")
+        self.start_file_server_with("", "")
     }
 
-    /// The same with the keys of stores, as in a worker's config file.
-    ///
-    /// # Errors
-    /// If it does not start.
-    pub fn start_file_server_with_keys(&self, keys: &str) -> anyhow::Result<FileServer> {
-        self.start_file_server_with("", keys)
-    }
-
-    /// The same with `more` lines in its own config.
+    /// The same with `more` lines in its own config, and the keys of stores as in a worker's.
     ///
     /// # Errors
     /// If it does not start.

@@ -28,10 +28,7 @@ impl Cluster {
         let mut worker =
             configured(self.dir(), &format!("worker-{}", listen.port()), "spline-worker", &text)?;
         worker.start()?;
-        wait_until("a worker to listen", START_LIMIT, || {
-            worker.assert_running()?;
-            Ok(Some(TcpStream::connect(listen).map(drop)?))
-        })?;
+        worker.wait_until_listening(START_LIMIT, || TcpStream::connect(listen))?;
         Ok(worker)
     }
 

@@ -53,7 +53,7 @@ impl ControlPlane {
     /// The ends of the logs.
     pub(super) fn logs(&self) -> String {
         let all = self.servers.iter().chain(&self.controllers);
-        all.map(|it| format!("---- {} ----\n{}\n", it.name(), it.log_tail())).collect()
+        all.map(Process::titled_log).collect()
     }
 }
 

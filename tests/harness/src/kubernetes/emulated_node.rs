@@ -66,8 +66,8 @@ impl EmulatedNode {
     }
 
     pub(super) fn shell(&mut self, script: &str) -> anyhow::Result<String> {
-        self.guest.tell(&script.replace('\n', NEWLINE))?;
-        let answer = self.guest.wait_for("status")?.replace(NEWLINE, "\n");
+        let answer =
+            self.guest.ask(&script.replace('\n', NEWLINE), "status")?.replace(NEWLINE, "\n");
 
         // The dot keeps white space at the end.
         let parts = answer.strip_suffix('.').and_then(|answer| answer.split_once(':'));

@@ -3,8 +3,7 @@
 use anyhow::ensure;
 use serde_json::json;
 use spline_fault::backup_fixture::{BackupFixture, MIB, Model, id_of, objects};
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::wait_until;
+use spline_fault::eventually;
 
 #[test]
 fn a_second_backup_sends_only_changes_and_deletion_empties_the_store() -> anyhow::Result<()> {
@@ -30,9 +29,9 @@ fn a_second_backup_sends_only_changes_and_deletion_empties_the_store() -> anyhow
     fixture.run("backup store rm copy")?;
     fixture.says(&format!("backup rm {first}"), 2, "--yes")?;
     fixture.run(&format!("backup rm {first} --yes"))?;
-    wait_until("the replaced eighth to be swept", RECOVERY_LIMIT, || {
+    eventually("the replaced eighth to be swept", || {
         fixture.run("backup sweep")?;
-        Ok((objects(&fixture.store, "/d/")?.len() == 16).then_some(()))
+        Ok(objects(&fixture.store, "/d/")?.len() == 16)
     })?;
     ensure!(fixture.run(&format!("backup rm {first} --yes"))?["existed"] == false);
     fixture.says(&format!("backup restore {first} other"), 4, &first)?;

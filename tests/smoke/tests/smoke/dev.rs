@@ -1,7 +1,7 @@
 //! `spline dev --check`, which `make check` runs.
 
 use anyhow::ensure;
-use spline_harness::{binaries, tool};
+use spline_harness::{binaries, ensure_contains, tool};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -17,7 +17,5 @@ fn the_check_finds_what_the_check_before_wrote() -> anyhow::Result<()> {
         )
     };
     ensure!(check()?.contains("all data is as written"));
-    let second = check()?;
-    ensure!(second.contains("found what the check before wrote"), "{second}");
-    Ok(())
+    ensure_contains(&check()?, "found what the check before wrote")
 }

@@ -3,14 +3,10 @@
 use anyhow::{Context, ensure};
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES};
+use spline_fault::workload::{BLOCKS, EXPORT_BYTES, PROGRESS};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Rig, Stalls, rounds};
-use std::io::Write;
 use std::time::Duration;
-
-/// Answers to wait for before and after each upgrade.
-const PROGRESS: u64 = 100;
 
 /// A guest's ring is kept: its nebd does not reconnect, and no answer is lost.
 fn upgrade_under_a_guest(rig: &mut Rig) -> anyhow::Result<()> {
@@ -32,7 +28,7 @@ fn upgrade_under_a_guest(rig: &mut Rig) -> anyhow::Result<()> {
     load.finish()?;
     let said = export.nebd.log()?;
     ensure!(!said.contains("link to the gateway lost"), "nebd has reconnected:\n{said}");
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     Ok(())
 }
 

@@ -6,7 +6,6 @@ use anyhow::Context;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, Workload, verify};
 use spline_harness::{Cluster, Export, Rig, Stalls, rounds};
-use std::io::Write;
 
 /// Answers to wait for before and after a fault.
 const PROGRESS: u64 = 200;
@@ -102,7 +101,7 @@ fn survive(
 ) -> anyhow::Result<History> {
     // Wait until the cluster has recovered, because two faults at once may leave no majority.
     cluster.wait_until_led()?;
-    let workload = Workload::start(&export.socket, &export.volume, history, seed);
+    let workload = Workload::resume(export, history, seed);
     workload.wait_for_progress(PROGRESS).context("progress before the fault")?;
     fault(cluster, export, &workload).context("fault")?;
     workload.wait_for_progress(PROGRESS).context("progress after the fault")?;
@@ -123,8 +122,7 @@ fn survive_in_turn(faults: [(&'static str, Fault); 4]) {
                 .unwrap_or_else(|error| panic!("round={round} fault={}: {error:#}", fault.0));
         }
     }
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     export.nebd.kill9().expect("kills");
     cluster.restart_all().expect("restarts");
     let export = cluster.export("disk", false).expect("export");
@@ -148,7 +146,7 @@ fn the_gateway_of_a_file_is_killed() {
     let mut history = History::new(BLOCKS);
     let Rig::File { gateway, .. } = &mut rig else { unreachable!("a file rig") };
     for round in 0..rounds(3) {
-        let workload = Workload::start(&export.socket, &export.volume, history, round as u64);
+        let workload = Workload::resume(&export, history, round as u64);
         workload.wait_for_progress(PROGRESS).expect("progress before the fault");
         // The kernel ends the io_uring of a killed process, and releases its lock, shortly after
         // the process has ended.

@@ -1,10 +1,10 @@
 //! A message is delayed in the network and its request sent again: the late message must not undo
 //! newer writes.
 
-use spline_fault::block;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually};
 use spline_harness::nbd::Connection;
-use spline_harness::{Cluster, Shape, wait_until};
+use spline_harness::{Cluster, Shape};
 
 /// Any block works.
 const BLOCK: u64 = 5;
@@ -37,10 +37,8 @@ fn a_first_attempt_does_not_land_after_a_newer_write() {
     write(&mut client, 3);
     assert_eq!(cluster.metric_of_all(DEAD), dead, "the first attempt is still on its way");
     cluster.hold().release();
-    wait_until("the late attempt to be judged", RECOVERY_LIMIT, || {
-        Ok((cluster.metric_of_all(DEAD) > dead).then_some(()))
-    })
-    .expect("it arrives");
+    eventually("the late attempt to be judged", || Ok(cluster.metric_of_all(DEAD) > dead))
+        .expect("it arrives");
     assert_eq!(read(&mut client), 3);
     // Each chunkserver is down once, so the copyset of the block gets another leader at least once.
     for number in 0..cluster.chunkservers.len() {

@@ -22,8 +22,7 @@ fn a_closed_volume_moves_and_gives_way_to_a_guest() -> anyhow::Result<()> {
     let export = host.nbd("db", &[])?;
     let load = loaded(&export, history)?;
     spline(&cluster, "volume move db --pool cold --rate none")?;
-    load.wait_for_progress(ANSWERS)?;
-    load.finish()?;
+    load.finish_after(ANSWERS)?;
 
     // The snapshot keeps its name, and the old copy goes with it.
     spline(&cluster, "clone db@monday restored")?;

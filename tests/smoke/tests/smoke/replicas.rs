@@ -2,11 +2,11 @@
 //! before.
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::disk::{damage, find};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::volume_io::{close, content, write};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually, retry};
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Shape, wait_until};
 use std::fs;
@@ -43,29 +43,26 @@ fn family() -> anyhow::Result<(Cluster, Contents)> {
 
     // So many that all of the above leaves the log.
     for _ in 0..64 {
-        guest.succeed(Kind::Write, 20_992, 8192, &[9; 8192])?;
+        guest.write(20_992, &[9; 8192])?;
     }
     clone[20_992..][..8192].fill(9);
     guest.close()?;
     close(&cluster, export)?;
 
     contents.extend([("disk", disk), ("clone", clone)]);
-    wait_until("checkpoints", RECOVERY_LIMIT, || {
+    eventually("checkpoints", || {
         write(&cluster, "disk", 0, &contents[2].1[..65_024])?;
         let made = |server| {
             cluster.metric(server, "spline_raft_checkpoints_total").is_ok_and(|count| count >= 2.0)
         };
-        Ok((0..3).all(made).then_some(()))
+        Ok((0..3).all(made))
     })?;
     Ok((cluster, contents))
 }
 
 /// Has every block checked and the replicas compared.
 fn scrub(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_until("a check of all disks", RECOVERY_LIMIT, || {
-        cluster.spline(&["cluster", "scrub"]).map(Some)
-    })
-    .map(drop)
+    retry("a check of all disks", || cluster.spline(&["cluster", "scrub"])).map(drop)
 }
 
 /// Checks that the victim has shared data once, and serves everything as the leader.

@@ -3,10 +3,12 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use spline_fault::eventually;
+use spline_fault::wait::join;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Cluster, Export, Host, metrics, ports, wait_until};
+use spline_harness::{Cluster, Export, Host, ensure_error, metrics, ports, wait_until};
 use std::net::SocketAddr;
 
 const BLOCK: u64 = 4096;
@@ -25,12 +27,12 @@ impl Disk {
     }
 
     fn write(&mut self, at: u64, byte: u8) -> Result<()> {
-        self.client.succeed(Kind::Write, at, BLOCK as u32, &[byte; BLOCK as usize]).map(drop)
+        self.client.write(at, &[byte; BLOCK as usize])
     }
 
     fn has(&mut self, blocks: &[(u64, u8)]) -> Result<()> {
         for &(at, byte) in blocks {
-            let read = self.client.succeed(Kind::Read, at, BLOCK as u32, &[])?;
+            let read = self.client.read(at, BLOCK as u32)?;
             ensure!(
                 read == [byte; BLOCK as usize],
                 "volume={} offset={at} expected={byte} found={}",
@@ -151,8 +153,7 @@ impl Fixture {
     fn leases(&self) -> Result<()> {
         self.run("volume create idle 1M")?;
         let waiting = self.destination("idle")?;
-        let said = format!("{:#}", self.run("volume rm idle --yes").err().context("was deleted")?);
-        ensure!(said.contains("destination of a migration"), "{said}");
+        ensure_error(self.run("volume rm idle --yes"), "destination of a migration")?;
         waiting.end()?;
         self.run("volume rm idle --yes")?;
 
@@ -175,16 +176,11 @@ impl Fixture {
         source.write(CHUNK, 1)?;
         self.cluster.chunkservers.iter_mut().try_for_each(|server| server.stop())?;
         let guest = std::thread::spawn(move || waiting.write(0, 2).map(|()| waiting));
-        wait_until("the session to move", RECOVERY_LIMIT, || {
-            Ok((self.holder("half")? == "b").then_some(()))
-        })?;
+        eventually("the session to move", || Ok(self.holder("half")? == "b"))?;
         self.host.gateway.kill9()?;
         self.cluster.chunkservers.iter_mut().try_for_each(|server| server.cont())?;
         self.host.restart()?;
-        wait_until("the write to be answered", RECOVERY_LIMIT, || {
-            Ok(guest.is_finished().then_some(()))
-        })?;
-        let mut moved = guest.join().ok().context("panicked")??;
+        let mut moved = join("the write to be answered", guest)?;
         ensure!(
             metrics::sum(self.metrics, "spline_client_fence_seconds_count")? >= 1.0,
             "the write has not waited for the fence"

@@ -1,11 +1,10 @@
 //! Hosts with certificates speak TLS with each other, and that of a tenant gets only its volumes.
 
 use anyhow::ensure;
-use spline_fault::history::History;
 use spline_fault::operator::insist;
 use spline_fault::tls_cluster;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, Workload};
-use spline_harness::{Export, Host};
+use spline_fault::workload::{EXPORT_BYTES, Workload};
+use spline_harness::{Export, Host, ensure_contains};
 
 #[test]
 fn a_tenants_host_serves_its_own_volume_over_tls_and_no_other() -> anyhow::Result<()> {
@@ -17,13 +16,11 @@ fn a_tenants_host_serves_its_own_volume_over_tls_and_no_other() -> anyhow::Resul
     }
 
     let export = host.nbd("acme/disk", &[])?;
-    let workload = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
-    workload.wait_for_progress(200)?;
-    workload.finish()?;
+    let workload = Workload::start(&export, 1);
+    workload.finish_after(200)?;
     let [plain, tls] = tls_cluster::frames(&cluster);
     ensure!(plain < 1.0 && tls > 0.0, "plain={plain} tls={tls}");
 
     let said = Export::refused(&host.dir, &host.socket, "other")?;
-    ensure!(said.contains("only for names that begin with"), "{said}");
-    Ok(())
+    ensure_contains(&said, "only for names that begin with")
 }

@@ -17,8 +17,7 @@ fn deleted_volumes_come_back_whole_and_then_give_their_space_back() -> anyhow::R
 
     protection(&sh)?;
     let id = deletion(&sh)?;
-    sh.0.mds.kill9()?;
-    sh.0.mds.start()?;
+    sh.0.mds.restart()?;
     sh.until("trash ls", |all| list(all).len() == 2)?;
     restore(&sh, id)?;
     expiry(&sh)

@@ -3,11 +3,12 @@
 //! that a nebd kept while its gateway was away (`no_late_duplicate`).
 
 use anyhow::Context;
-use spline_fault::block;
+use spline_fault::wait::join;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually};
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind, Receiver, Sender};
-use spline_harness::{Cluster, Export, Process, Shape, wait_until};
+use spline_harness::{Cluster, Export, Process, Shape};
 
 /// Writes that chunkservers refused because of their epoch.
 const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"fenced\"}";
@@ -16,10 +17,6 @@ const REFUSED: &str = "spline_chunkserver_requests_total{op=\"write\",outcome=\"
 const HELD: u64 = 0;
 const DELAYED: u64 = 1;
 const OTHER: u64 = 2;
-
-fn offset(number: u64) -> u64 {
-    number * block::BYTES as u64
-}
 
 fn write(client: &mut Connection, number: u64, version: u64) {
     block::store(client, number, version).expect("writes");
@@ -30,8 +27,7 @@ fn read(client: &mut Connection, number: u64) -> u64 {
 }
 
 fn send_write(sender: &mut Sender, number: u64, version: u64) {
-    let data = block::fill(number, version);
-    sender.send(Kind::Write, number, offset(number), data.len() as u32, &data).expect("sends");
+    block::send(sender, number, version).expect("sends");
 }
 
 /// The error numbers of the next `count` answers.
@@ -41,8 +37,7 @@ fn answers(mut receiver: Receiver, count: usize) -> anyhow::Result<(Receiver, Ve
         let errors = errors.collect::<anyhow::Result<Vec<u32>>>();
         errors.map(|errors| (receiver, errors))
     });
-    wait_until("answers", RECOVERY_LIMIT, || Ok(thread.is_finished().then_some(())))?;
-    thread.join().map_err(|_| anyhow::anyhow!("panicked"))?
+    join("answers", thread)
 }
 
 struct Fixture {
@@ -89,15 +84,15 @@ fn a_forced_open_fences_the_first_gateway() {
 
     let refused = cluster.metric_of_all(REFUSED);
     cluster.hold().release();
-    wait_until("the held write to be refused", RECOVERY_LIMIT, || {
-        Ok((cluster.metric_of_all(REFUSED) > refused).then_some(()))
-    })
-    .expect("a chunkserver refuses it");
+    eventually("the held write to be refused", || Ok(cluster.metric_of_all(REFUSED) > refused))
+        .expect("a chunkserver refuses it");
     cluster.gateway.cont().expect("goes on");
     let (receiver, errors) = answers(receiver, 2).expect("the first one's client is answered");
     assert_eq!(errors, [ESHUTDOWN; 2]);
     // A client of a lost session must not read old data.
-    sender.send(Kind::Read, 9, offset(HELD), block::BYTES as u32, &[]).expect("sends");
+    sender
+        .send(Kind::Read, 9, HELD * block::BYTES as u64, block::BYTES as u32, &[])
+        .expect("sends");
     assert_eq!(answers(receiver, 1).expect("is answered").1, [ESHUTDOWN]);
 
     let expected = [3, 3, 2];

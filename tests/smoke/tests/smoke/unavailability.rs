@@ -1,9 +1,9 @@
 //! Without a majority of chunkservers, writes wait. They fail only if their volume asks for that.
 
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
+use spline_fault::eventually;
+use spline_fault::workload::Workload;
 use spline_harness::nbd::{Kind, errno};
-use spline_harness::{Cluster, Process, Shape, wait_until};
+use spline_harness::{Cluster, Process, Shape};
 use std::time::{Duration, Instant};
 
 /// How long no request may be answered while the majority is suspended. This is longer than an
@@ -14,7 +14,7 @@ const SILENCE: Duration = Duration::from_secs(4);
 fn two_of_three_chunkservers_stopped_make_writes_wait() {
     let cluster = Cluster::start().expect("cluster");
     let export = cluster.serve("disk", "1G").expect("export");
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1);
+    let workload = Workload::start(&export, 1);
     workload.wait_for_progress(300).expect("progress before");
     let order = cluster.by_leadership().expect("leaders");
     for number in &order[..2] {
@@ -23,11 +23,11 @@ fn two_of_three_chunkservers_stopped_make_writes_wait() {
     // Some requests are still answered: those that were on their way, and reads under the leases of
     // the third chunkserver. Then all 32 requests wait.
     let mut seen = (workload.answered(), Instant::now());
-    wait_until("silence", RECOVERY_LIMIT, || {
+    eventually("silence", || {
         if workload.answered() != seen.0 {
             seen = (workload.answered(), Instant::now());
         }
-        Ok((seen.1.elapsed() >= SILENCE).then_some(()))
+        Ok(seen.1.elapsed() >= SILENCE)
     })
     .expect("nothing is answered without a majority");
     for number in &order[..2] {
@@ -45,11 +45,11 @@ fn a_volume_with_fail_after_gets_an_error_and_then_goes_on() -> anyhow::Result<(
     let mut client = export.connect()?;
     let mut write = || client.call(Kind::Write, 0, 4096, &[7; 4096]).map(|(errno, _)| errno);
     // A busy machine may take longer than the policy allows.
-    wait_until("a write", RECOVERY_LIMIT, || Ok((write()? == 0).then_some(())))?;
+    eventually("a write", || Ok(write()? == 0))?;
 
     cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
     assert_eq!(write()?, errno::EIO);
 
     cluster.chunkservers[1..].iter_mut().try_for_each(Process::start)?;
-    wait_until("a write with a majority", RECOVERY_LIMIT, || Ok((write()? == 0).then_some(())))
+    eventually("a write with a majority", || Ok(write()? == 0))
 }

@@ -3,14 +3,12 @@
 //! again once the disk is mounted.
 
 use anyhow::{Context, ensure};
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload};
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Cluster, Process, wait_until};
+use spline_fault::retry;
+use spline_fault::workload::{EXPORT_BYTES, PROGRESS, Workload};
+use spline_harness::nbd::Connection;
+use spline_harness::{Cluster, Process};
 use std::time::Duration;
 
-/// Answers to wait for after each step.
-const PROGRESS: u64 = 100;
 /// Time limit for a read that must not wait.
 const READ_LIMIT: Duration = Duration::from_secs(10);
 /// What the gateway and the chunkservers log about it.
@@ -32,25 +30,25 @@ fn restart_mds(cluster: &mut Cluster, is_mounted: bool) -> anyhow::Result<()> {
 
 /// Waits until a process has logged this text more than `times` times.
 fn wait_until_said(process: &Process, what: &str, times: usize) -> anyhow::Result<()> {
-    wait_until("a line in a log", RECOVERY_LIMIT, || {
+    retry("a line in a log", || {
         let log = process.log()?;
         ensure!(log.matches(what).count() > times, "{}", process.log_tail());
-        Ok(Some(()))
+        Ok(())
     })
 }
 
-fn guests_go_on() -> anyhow::Result<()> {
+#[test]
+fn guests_go_on_while_the_metadata_server_has_lost_its_disk() -> anyhow::Result<()> {
     let mut cluster = Cluster::start()?;
     let export = cluster.serve("disk", &EXPORT_BYTES.to_string())?;
-    let workload = Workload::start(&export.socket, "disk", History::new(BLOCKS), 1).paced();
+    let workload = Workload::start(&export, 1).paced();
     workload.wait_for_progress(PROGRESS)?;
     let new = cluster.serve("new", "1G")?;
     let mut guest = Connection::open(&new.socket, "new", READ_LIMIT)?;
     wait_until_said(&cluster.gateway, "new volume has its first segment volume=new", 0)?;
 
     restart_mds(&mut cluster, false)?;
-    let found =
-        guest.succeed(Kind::Read, 0, 4096, &[]).context("nothing was ever written there")?;
+    let found = guest.read(0, 4096).context("nothing was ever written there")?;
     ensure!(found == [0; 4096], "{found:?}");
     guest.close()?;
     wait_until_said(&cluster.gateway, OTHER, 0).context("the gateway says why")?;
@@ -85,9 +83,4 @@ fn guests_go_on() -> anyhow::Result<()> {
     ensure!(workload.reconnected() == 0, "clients were disconnected");
     workload.finish().context("nothing is lost")?;
     cluster.create_volume("other", "1G")
-}
-
-#[test]
-fn guests_go_on_while_the_metadata_server_has_lost_its_disk() {
-    guests_go_on().expect("no guest notices");
 }

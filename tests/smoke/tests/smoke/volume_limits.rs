@@ -2,9 +2,9 @@
 //! gateway is upgraded or killed meanwhile, and other volumes and clients are served.
 
 use anyhow::{Context, ensure};
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{eventually, retry};
 use spline_harness::nbd::{Connection, Kind, Receiver};
-use spline_harness::{Cluster, Export, Rig, Shape, wait_until};
+use spline_harness::{Cluster, Export, Rig, Shape};
 use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ fn are_done(mut receiver: Receiver, fill: u8, export: &Export) -> anyhow::Result
         ensure!(reply.errno == 0 && open.remove(&reply.cookie), "{reply:?}");
     }
     // One request for all of them.
-    let found = export.connect()?.succeed(Kind::Read, 0, BURST as u32 * BLOCK, &[])?;
+    let found = export.connect()?.read(0, BURST as u32 * BLOCK)?;
     let is_right = |(block, data): (usize, &[u8])| {
         data.iter().all(|byte| *byte == fill.wrapping_add(block as u8))
     };
@@ -50,10 +50,7 @@ fn allow_limits(cluster: &Cluster) -> anyhow::Result<()> {
     let refused =
         cluster.spline(&["volume", "set", "disk", "iops=100"]).err().context("too early")?;
     ensure!(format!("{refused:#}").contains("run `spline cluster upgrade`"), "{refused:#}");
-    wait_until("the level to be raised", RECOVERY_LIMIT, || {
-        cluster.spline(&["cluster", "upgrade"]).map(Some)
-    })
-    .map(drop)
+    retry("the level to be raised", || cluster.spline(&["cluster", "upgrade"])).map(drop)
 }
 
 #[test]
@@ -64,7 +61,7 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     cluster.create_volume("other", "1G")?;
     let (export, other) = (cluster.export("disk", false)?, cluster.export("other", false)?);
     let mut rig = Rig::Cluster(Box::new(cluster));
-    let Rig::Cluster(cluster) = &rig else { anyhow::bail!("a cluster") };
+    let cluster = rig.as_cluster();
     allow_limits(cluster)?;
     are_done(send_burst(export.connect()?, 1)?, 1, &export)?;
 
@@ -81,7 +78,7 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     let waiting = send_burst(export.connect()?, 2)?;
     let mut neighbour = other.connect()?;
     for _ in 0..10 {
-        neighbour.succeed(Kind::Write, 0, BLOCK, &[3; BLOCK as usize])?;
+        neighbour.write(0, &[3; BLOCK as usize])?;
     }
     are_done(waiting, 2, &export)?;
     ensure!(started.elapsed() > SHORTEST, "{:?}", started.elapsed());
@@ -89,16 +86,13 @@ fn a_volume_of_the_cluster_is_limited_under_its_clients() -> anyhow::Result<()> 
     // Each of these finds requests that are held.
     let waiting = send_burst(export.connect()?, 4)?;
     rig.upgrade(None)?;
-    rig.gateway_mut().kill9()?;
-    rig.gateway_mut().start()?;
+    rig.gateway_mut().restart()?;
     are_done(waiting, 4, &export)?;
 
-    let Rig::Cluster(cluster) = &rig else { anyhow::bail!("a cluster") };
+    let cluster = rig.as_cluster();
     let set = cluster.spline(&["volume", "set", "disk", "iops=none", "bandwidth=none"])?;
     ensure!(set["limits"]["iops"].is_null() && set["limits"]["bandwidth_bytes"].is_null(), "{set}");
-    let created = cluster.spline(&[
-        "volume", "create", "born", "1G", "--limit", "iops=500", "--limit", "burst=5s",
-    ])?;
+    let created = cluster.run("volume create born 1G --limit iops=500 --limit burst=5s")?;
     ensure!(created["limits"]["iops"] == 500 && created["limits"]["burst_ms"] == 5000, "{created}");
     are_done(send_burst(export.connect()?, 5)?, 5, &export)
 }
@@ -119,9 +113,9 @@ fn a_lent_file_comes_back_when_it_gets_limits() -> anyhow::Result<()> {
     let mut config = File::options().append(true).open(rig.dir().join("gateway.toml"))?;
     write!(config, "\n[[limit]]\nvolume = \"{}\"\niops = {IOPS}\n", export.volume)?;
     rig.upgrade(None)?;
-    wait_until("the file to come back", RECOVERY_LIMIT, || {
+    eventually("the file to come back", || {
         let session = &rig.gateway_status()?["sessions"][0];
-        Ok((session["ring_links"] == 1 && session["limits"]["iops"] == IOPS).then_some(()))
+        Ok(session["ring_links"] == 1 && session["limits"]["iops"] == IOPS)
     })?;
     let started = Instant::now();
     are_done(send_burst(client, 2)?, 2, &export)?;

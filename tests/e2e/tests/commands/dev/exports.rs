@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use spline_harness::{DEV_LIMIT, Dev, Tool, metrics, tool, wait_until};
+use spline_harness::{DEV_LIMIT, Dev, Tool, ensure_contains, metrics, tool, wait_until};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
@@ -90,8 +90,7 @@ fn what_is_exported_is_answered_again() -> anyhow::Result<()> {
         ("--user=nobody", "without --user nobody"),
         (format!("--gateway={socket}").as_str(), "through the gateway at"),
     ] {
-        let said = refused(dev.command()?.args(["nbd", "export", "vm/web", flag]))?;
-        ensure!(said.contains(words), "{said}");
+        ensure_contains(&refused(dev.command()?.args(["nbd", "export", "vm/web", flag]))?, words)?;
     }
     for volume in ["vm/web", "vm", "twice"] {
         dev.spline(&["nbd", "rm", volume])?;

@@ -1,7 +1,7 @@
 //! Typing errors of users: no data is lost, and one sentence says what to type instead.
 
 use anyhow::ensure;
-use spline_harness::Dev;
+use spline_harness::{Dev, ensure_contains};
 use std::io::Write;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
@@ -38,8 +38,7 @@ fn a_volume_is_deleted_only_by_who_says_so() -> anyhow::Result<()> {
     ensure!(dev.spline(&["volume", "info", "precious"])?["name"] == "precious");
     dev.spline(&["volume", "rm", "precious", "--yes"])?;
     let said = sentence(dev.command()?.args(["volume", "info", "precious"]), 1, "")?;
-    ensure!(said.contains("precious"), "{said}");
-    Ok(())
+    ensure_contains(&said, "precious")
 }
 
 #[test]
@@ -73,6 +72,5 @@ fn wrong_addresses_are_named_as_such() -> anyhow::Result<()> {
     let socket = dev.socket()?.to_string_lossy().into_owned();
     let said =
         sentence(dev.command()?.args(["nbd", "export", "disk1", "--gateway", &socket]), 1, "")?;
-    ensure!(said.contains(&socket), "{said}");
-    Ok(())
+    ensure_contains(&said, &socket)
 }

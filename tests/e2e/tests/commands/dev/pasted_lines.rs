@@ -4,8 +4,8 @@
 
 use anyhow::{Context, ensure};
 use spline_harness::boot_sector::{self, DEBUG_EXIT, WROTE};
-use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Dev, Tool};
+use spline_harness::nbd::Connection;
+use spline_harness::{Dev, Tool, ensure_contains};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -84,8 +84,7 @@ fn all_work_as_printed() -> anyhow::Result<()> {
     let terminal = Terminal::new(&take("export ")?)?;
     let image = terminal.image();
 
-    let said = terminal.paste(&take("nbdinfo ")?, 0)?;
-    ensure!(said.contains("export-size: 10737418240"), "{said}");
+    ensure_contains(&terminal.paste(&take("nbdinfo ")?, 0)?, "export-size: 10737418240")?;
     terminal.paste(&take("fio ")?, 0)?;
 
     boot_image(&image)?;
@@ -122,8 +121,7 @@ fn all_work_as_printed() -> anyhow::Result<()> {
 
     let said = terminal.paste(&take("spline volume ls; ")?, 0)?;
     ensure!(said.contains("disk0") && said.contains("serving"), "{said}");
-    let said = terminal.paste(&take("spline volume create ")?, 0)?;
-    ensure!(said.contains("disk1"), "{said}");
+    ensure_contains(&terminal.paste(&take("spline volume create ")?, 0)?, "disk1")?;
     end_exports(&terminal, "disk1")?;
     // It needs FUSE, so `file_systems::system` runs it.
     take("mkdir ")?;
@@ -134,7 +132,7 @@ fn all_work_as_printed() -> anyhow::Result<()> {
 /// The sector after the guest's boot sector contains a copy of it.
 fn guest_wrote(socket: &Path) -> anyhow::Result<()> {
     let mut connection = Connection::open(socket, "", Duration::from_secs(20))?;
-    let sectors = connection.succeed(Kind::Read, 0, 1024, &[])?;
+    let sectors = connection.read(0, 1024)?;
     let (first, second) = sectors.split_at(512);
     ensure!(first == boot_sector::bytes() && first == second, "{second:?}");
     connection.close()

@@ -4,16 +4,15 @@ use super::chart::{Chart, NAMESPACE, is_ready, name};
 use super::objects::bind;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use spline_harness::Kubernetes;
 use spline_harness::kubernetes::NodeKind;
+use spline_harness::{Kubernetes, ensure_error};
 
 #[test]
 fn the_data_outlives_upgrades_the_release_and_the_first_node() -> anyhow::Result<()> {
     Kubernetes::run(|kubernetes| {
         kubernetes.add_nodes(NodeKind::Host, 4)?;
         let mut chart = Chart::new(kubernetes)?;
-        let refusal = chart.install().expect_err("a release without a cluster");
-        ensure!(format!("{refusal:#}").contains("set either external.mds"), "{refusal:#}");
+        ensure_error(chart.install(), "set either external.mds")?;
 
         chart.values["storage"] = json!({"nodes": ["node1", "node2", "node3"]});
         chart.values["config"] = json!({"mds": "copysets = 3"});

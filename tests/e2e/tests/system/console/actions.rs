@@ -1,11 +1,10 @@
 //! Each action of the console, and that users' text stays text.
 
-use super::Console;
+use super::{Console, HEADER};
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_harness::{Cluster, Shape};
 
-const HEADER: &str = "//header[@class='page']";
 const MARKUP: &str = "<b>x</b>";
 const ENTER: &str = "\u{E007}";
 

@@ -1,11 +1,9 @@
 //! A file system from its creation to its deletion, with a real mount.
 
-use super::Console;
+use super::{Console, HEADER};
 use anyhow::ensure;
 use spline_harness::{Cluster, Mount, Shape};
 use std::fs::File;
-
-const HEADER: &str = "//header[@class='page']";
 
 #[test]
 fn a_file_system_is_managed_in_a_browser() -> anyhow::Result<()> {

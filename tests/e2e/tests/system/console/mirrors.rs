@@ -7,12 +7,7 @@ use std::time::Duration;
 
 #[test]
 fn a_mirror_shows_its_point_and_a_split_brain() -> anyhow::Result<()> {
-    let shape = Shape {
-        copysets: Some(1),
-        chunkservers: Some(1),
-        mds_config: "replicas = 1\n",
-        ..Shape::default()
-    };
+    let shape = Shape { copysets: Some(1), ..Shape::one_disk() };
     let start = || Cluster::start_as(&shape)?.upgraded()?.with_certificate();
     let (console, other) = (Console::open(start()?)?, start()?);
     let (here, there) = (console.cluster.start_site_worker()?, other.start_site_worker()?);

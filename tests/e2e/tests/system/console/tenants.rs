@@ -1,9 +1,7 @@
 //! An admin sees all tenants, and a tenant its own overview.
 
-use super::Console;
+use super::{Console, HEADER};
 use spline_harness::{Cluster, Shape};
-
-const HEADER: &str = "//header[@class='page']";
 
 #[test]
 fn a_tenant_is_added_and_sees_only_its_own_overview() -> anyhow::Result<()> {

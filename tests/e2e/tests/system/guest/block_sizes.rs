@@ -5,7 +5,7 @@ use super::partitioned;
 use super::scripts::script;
 use anyhow::{Context, ensure};
 use spline_harness::guest::Machine;
-use spline_harness::vhost::{DeviceOptions, VhostExport};
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Guest, Tool};
 
 /// The name of the last volume is too long for a serial number.
@@ -27,7 +27,7 @@ fn are_what_the_volume_says_and_read_only_is_read_only() -> anyhow::Result<()> {
     let mut exports = Vec::new();
     for name in NAMES {
         let shown = DeviceOptions { queues: 2, read_only: name == NAMES[2] };
-        exports.push(VhostExport::start(cluster.dir(), &cluster.gateway_socket(), name, shown)?);
+        exports.push(cluster.export_to_guest(name, shown)?);
     }
     partitioned::boots(&cluster, &exports[3])?;
 

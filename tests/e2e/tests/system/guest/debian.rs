@@ -4,7 +4,7 @@
 
 use anyhow::Context;
 use spline_harness::guest::{self, BootSource, Machine};
-use spline_harness::vhost::{DeviceOptions, VhostExport};
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Guest, Tool, binaries};
 use std::path::{Path, PathBuf};
 
@@ -50,12 +50,7 @@ mod soak {
         copied.nebd.kill9()?;
         std::fs::remove_file(image)?;
 
-        let export = VhostExport::start(
-            cluster.dir(),
-            &cluster.gateway_socket(),
-            VOLUME,
-            DeviceOptions::default(),
-        )?;
+        let export = cluster.export_to_guest(VOLUME, DeviceOptions::default())?;
         let machine = Machine {
             boots: BootSource::Root("/dev/vda".into()),
             ..Machine::new([(&*export.socket, 4)])

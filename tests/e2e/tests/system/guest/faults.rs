@@ -65,19 +65,16 @@ fn resize(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.size += SIZE;
     let size = fixture.size.to_string();
     fixture.cluster.spline(&["volume", "resize", "disk", &size])?;
-    fixture.guest.tell(&format!("size {size}"))?;
-    fixture.guest.wait_for(&format!("sized {size}")).map(drop)
+    fixture.guest.ask(&format!("size {size}"), &format!("sized {size}")).map(drop)
 }
 
 fn plug_and_unplug(fixture: &mut Fixture) -> anyhow::Result<()> {
     let mut qmp = fixture.guest.qmp()?;
     for (order, answer) in [("fill", "filled"), ("compare", "same")] {
         qmp.plug_disk(&fixture.second.socket)?;
-        fixture.guest.tell(&format!("{order} {PLUGGED}"))?;
-        fixture.guest.wait_for(answer)?;
+        fixture.guest.ask(&format!("{order} {PLUGGED}"), answer)?;
         qmp.unplug_disk()?;
-        fixture.guest.tell(&format!("gone {PLUGGED}"))?;
-        fixture.guest.wait_for(&format!("gone {PLUGGED}"))?;
+        fixture.guest.ask(&format!("gone {PLUGGED}"), &format!("gone {PLUGGED}"))?;
     }
     Ok(())
 }
@@ -87,14 +84,7 @@ impl Fixture {
         let cluster = Cluster::start()?;
         cluster.create_volume("disk", &SIZE.to_string())?;
         cluster.create_volume("second", "64M")?;
-        let export = |volume| {
-            VhostExport::start(
-                cluster.dir(),
-                &cluster.gateway_socket(),
-                volume,
-                DeviceOptions::default(),
-            )
-        };
+        let export = |volume| cluster.export_to_guest(volume, DeviceOptions::default());
         let (export, second) = (export("disk")?, export("second")?);
         let machine = Machine::new([(&*export.socket, 4)]);
         let text = script(&[], include_str!("scripts/faults.sh"));

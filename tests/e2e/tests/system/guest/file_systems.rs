@@ -5,7 +5,7 @@ use super::scripts::script;
 use anyhow::ensure;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::guest::Machine;
-use spline_harness::vhost::{DeviceOptions, VhostExport};
+use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Guest, wait_until};
 
 /// mkfs.xfs needs at least 300 MB.
@@ -25,7 +25,7 @@ mod soak {
         let cluster = Cluster::start()?;
         cluster.create_volume("disk", SIZE)?;
         let shown = DeviceOptions { queues: 4, ..DeviceOptions::default() };
-        let export = VhostExport::start(cluster.dir(), &cluster.gateway_socket(), "disk", shown)?;
+        let export = cluster.export_to_guest("disk", shown)?;
         let machine = Machine { cpus: 4, ..Machine::new([(&*export.socket, 4)]) };
         let text = script(&[], include_str!("scripts/file_systems.sh"));
         let mut guest = Guest::start(cluster.dir(), "file-systems", &machine, &text)?;
@@ -39,15 +39,13 @@ mod soak {
             ensure!(full > GIVEN_BACK, "stored={full}");
             Ok(Some(full))
         })?;
-        guest.tell("trim")?;
-        guest.wait_for("trimmed")?;
+        guest.ask("trim", "trimmed")?;
         wait_until("the space to be given back", START_LIMIT, || {
             let left = stored(&cluster)?;
             ensure!(left + GIVEN_BACK <= full, "full={full} left={left}");
             Ok(Some(()))
         })?;
-        guest.tell("go on")?;
-        guest.wait_for("rebooting")?;
+        guest.ask("go on", "rebooting")?;
         guest.wait_for("found after the reboot")?;
         guest.finish().map(drop)
     }

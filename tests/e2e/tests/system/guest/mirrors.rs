@@ -33,18 +33,16 @@ impl Site {
     }
 
     fn insist(&self, line: &str) -> Result<()> {
-        let words = Vec::from_iter(line.split(' '));
-        wait_calmly(line, LIMIT, || self.cluster.spline(&words).map(Some)).map(drop)
+        wait_calmly(line, LIMIT, || self.cluster.run(line).map(Some)).map(drop)
     }
 
     fn boot(&self, formats: &str) -> Result<Running> {
-        let (dir, gateway) = (self.cluster.dir(), self.cluster.gateway_socket());
-        let export = |volume| VhostExport::start(dir, &gateway, volume, DeviceOptions::default());
+        let export = |volume| self.cluster.export_to_guest(volume, DeviceOptions::default());
         let exports = VOLUMES.into_iter().map(export).collect::<Result<Vec<_>>>()?;
 
         let text = script(&[("formats", formats.into())], include_str!("scripts/mirrors.sh"));
         let machine = Machine::new(exports.iter().map(|export| (&*export.socket, 1)));
-        let mut guest = Guest::start(dir, "mirrors", &machine, &text)?;
+        let mut guest = Guest::start(self.cluster.dir(), "mirrors", &machine, &text)?;
         Ok(Running { found: number(&mut guest, "found ")?, guest, exports })
     }
 

@@ -82,8 +82,7 @@ mod soak {
         qemu.send(&mut arrived)?;
         arrived.resume()?;
         arrived.guest.wait_for_beats(BEATS)?;
-        arrived.guest.tell("stop")?;
-        arrived.guest.wait_for("verified")?;
+        arrived.guest.ask("stop", "verified")?;
         arrived.guest.finish().map(drop)
     }
 
@@ -119,8 +118,7 @@ mod soak {
             }
         }
 
-        guest.tell("stop")?;
-        guest.wait_for("verified")?;
+        guest.ask("stop", "verified")?;
         let hash = guest.wait_for("hash")?;
         guest.finish()?;
         let last = rig.export("secret", true)?;

@@ -7,7 +7,6 @@ use spline_harness::guest::Machine;
 use spline_harness::{
     Cluster, Guest, Process, Stalls, Tool, binaries, cluster, ports, rounds, wait_until,
 };
-use std::io::Write;
 
 /// Answers of the disk to wait for before and after a fault.
 const BEATS: usize = 10;
@@ -56,11 +55,9 @@ mod soak {
             guest.wait_for_beats(BEATS)?;
             stalls.add("gateway, under nbd-client", guest.longest_gap()?);
         }
-        guest.tell("stop")?;
-        guest.wait_for("unmapped")?;
+        guest.ask("stop", "unmapped")?;
         guest.finish()?;
-        // Not with a macro, because the test harness would hide the table of a successful test.
-        let _ = write!(std::io::stderr(), "\n{stalls}");
+        stalls.print();
         Ok(())
     }
 }

@@ -52,8 +52,7 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     let mut disturb = |guest: &mut Guest, what: &str, name: &'static str, answer: &str| {
         guest.wait_for_beats(BEATS)?;
         guest.longest_gap()?;
-        guest.tell(what)?;
-        guest.wait_for(answer)?;
+        guest.ask(what, answer)?;
         guest.wait_for_beats(BEATS)?;
         stalls.add(name, guest.longest_gap()?);
         anyhow::Ok(())
@@ -64,19 +63,15 @@ fn outlives(suite: Suite) -> anyhow::Result<()> {
     }
 
     // Without a gateway nothing is answered, and nothing fails.
-    guest.tell("away")?;
-    guest.wait_for("away")?;
-    guest.tell("back")?;
-    guest.wait_for("back")?;
+    guest.ask("away", "away")?;
+    guest.ask("back", "back")?;
     guest.wait_for_beats(BEATS)?;
 
-    guest.tell(&format!("grow {}", 128 * MIB))?;
-    let grown: u64 = guest.wait_for("grown ")?.parse()?;
+    let grown: u64 = guest.ask(&format!("grow {}", 128 * MIB), "grown ")?.parse()?;
     ensure!(grown > 100 * MIB, "the file system has not grown: bytes={grown}");
     guest.wait_for_beats(BEATS)?;
 
-    guest.tell("stop")?;
-    guest.wait_for("unmapped")?;
+    guest.ask("stop", "unmapped")?;
     guest.finish()?;
     // Not with a macro, because the test harness would hide the table of a successful test.
     let _ = write!(std::io::stderr(), "\nfrom map to the first answer: {took}\n{stalls}");

@@ -76,8 +76,7 @@ fn image(dir: &Path) -> anyhow::Result<String> {
 
 /// Creates a volume and converts the image to it, as a user does.
 pub(crate) fn create(cluster: &Cluster, volume: &str) -> anyhow::Result<()> {
-    cluster.create_volume(volume, "64M")?;
-    let mut export = cluster.export(volume, false)?;
+    let mut export = cluster.serve(volume, "64M")?;
     let image = image(cluster.dir())?;
     Tool::new("qemu-img")
         .args(["convert", "-n", "-f", "qcow2", "-O", "raw", &image, &export.uri()])

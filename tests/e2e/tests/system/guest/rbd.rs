@@ -7,7 +7,6 @@ use anyhow::Context;
 use spline_harness::guest::Machine;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Ceph, Guest, Rig, Stalls, rounds};
-use std::io::Write;
 
 const BEATS: usize = 5;
 const REPLICAS: usize = 3;
@@ -36,8 +35,7 @@ fn upgraded_and_killed(ceph: Ceph, count: usize) -> anyhow::Result<Stalls> {
         }
     }
 
-    guest.tell("stop")?;
-    guest.wait_for("verified")?;
+    guest.ask("stop", "verified")?;
     guest.finish()?;
     Ok(stalls)
 }
@@ -49,7 +47,6 @@ mod soak {
     fn an_image_of_ceph_is_served_while_the_gateway_changes() {
         let (ceph, count) = (Ceph::start(REPLICAS).expect("Ceph"), rounds(1));
         let stalls = upgraded_and_killed(ceph, count).expect("no error in the guest");
-        // Not with a macro, because the test harness would hide the table of a successful test.
-        let _ = write!(std::io::stderr(), "\n{stalls}");
+        stalls.print();
     }
 }

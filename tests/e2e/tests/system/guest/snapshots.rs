@@ -6,7 +6,7 @@ use super::scripts::script;
 use anyhow::Context;
 use spline_harness::guest::Machine;
 use spline_harness::vhost::DeviceOptions;
-use spline_harness::{Cluster, Guest, VhostExport, rounds};
+use spline_harness::{Cluster, Guest, rounds};
 use std::io::Write;
 
 mod soak {
@@ -16,29 +16,20 @@ mod soak {
     fn have_every_committed_transaction() -> anyhow::Result<()> {
         let cluster = Cluster::start()?.upgraded()?;
         cluster.create_volume("disk", "256M")?;
-        let export = |volume: &str| {
-            VhostExport::start(
-                cluster.dir(),
-                &cluster.gateway_socket(),
-                volume,
-                DeviceOptions::default(),
-            )
-        };
+        let export = |volume: &str| cluster.export_to_guest(volume, DeviceOptions::default());
         let (disk, text) = (export("disk")?, script(&[], include_str!("scripts/snapshots.sh")));
         let mut guest =
             Guest::start(cluster.dir(), "snapshots", &Machine::new([(&*disk.socket, 4)]), &text)?;
         let (count, mut committed) = (2 * rounds(1), String::new());
         for number in 0..count {
             let (snapshot, clone) = (format!("disk@{number}"), format!("clone{number}"));
-            guest.tell("count")?;
-            committed = guest.wait_for("committed ")?;
+            committed = guest.ask("count", "committed ")?;
             cluster.spline(&["snapshot", "create", &snapshot])?;
             cluster.spline(&["clone", &snapshot, &clone])?;
 
             let (clone, mut qmp) = (export(&clone)?, guest.qmp()?);
             qmp.plug_disk(&clone.socket)?;
-            guest.tell("check")?;
-            guest.wait_for("sound").context(snapshot)?;
+            guest.ask("check", "sound").context(snapshot)?;
             qmp.unplug_disk()?;
         }
         guest.tell("stop")?;

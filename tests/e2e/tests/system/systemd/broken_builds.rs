@@ -5,8 +5,7 @@ use super::host::{self, GATEWAY, NEBD};
 use super::load::Load;
 use super::upgrade::{links_opened, reload_fails};
 use anyhow::{Context, ensure};
-use spline_harness::{Machine, Stalls, binaries};
-use std::io::Write;
+use spline_harness::{Machine, Stalls, binaries, ensure_contains};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
@@ -79,9 +78,7 @@ fn one_that_fails_before_the_commit_leaves_the_old_one_serving() -> anyhow::Resu
     }
     ensure!(links_opened(&machine)? == links, "nobody has noticed:\n{}", machine.journal(NEBD)?);
     ensure!(machine.property(GATEWAY, "NRestarts")? == "0");
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     machine.finish();
     Ok(())
 }
@@ -104,13 +101,10 @@ fn one_that_fails_after_the_commit_is_a_crash() -> anyhow::Result<()> {
         ensure!(machine.property(GATEWAY, "NRestarts")? == restarts.to_string(), "build={name}");
         stalls.add(name, longest(&loads));
     }
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "nebd lives on");
     machine.finish();
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     Ok(())
 }
 
@@ -130,12 +124,9 @@ fn one_that_hangs_when_the_old_one_has_left_is_replaced_by_the_watchdog() -> any
     beat(&mut loads)?;
     let mut stalls = Stalls::default();
     stalls.add("hangs-at-15", longest(&loads));
-    for load in loads {
-        load.finish()?;
-    }
-    let journal = machine.journal(GATEWAY)?;
-    ensure!(journal.contains("Watchdog timeout"), "{journal}");
+    loads.into_iter().try_for_each(Load::finish)?;
+    ensure_contains(&machine.journal(GATEWAY)?, "Watchdog timeout")?;
     machine.finish();
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     Ok(())
 }

@@ -5,7 +5,6 @@ use super::host::{self, GATEWAY, LIMIT, NEBD};
 use super::load::Load;
 use anyhow::ensure;
 use spline_harness::{Machine, Stalls, rounds};
-use std::io::Write;
 
 /// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 3;
@@ -35,13 +34,10 @@ fn a_gateway_that_is_killed_is_a_pause() -> anyhow::Result<()> {
         stalls.add("gateway killed, nbd", loads[0].longest());
         stalls.add("gateway killed, vhost-user-blk", loads[1].longest());
     }
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "the gateway's end must not touch nebd");
     ensure!(machine.property("spline-gateway.socket", "NRefused")? == "0");
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     machine.finish();
     Ok(())
 }
@@ -70,9 +66,7 @@ fn a_gateway_that_hangs_is_replaced_by_the_watchdog() -> anyhow::Result<()> {
     let nebd = host::main_pid(&machine, NEBD)?;
     let mut loads = host::loads(&machine)?;
     survive(&machine, &mut loads, "STOP")?;
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     let journal = machine.journal(GATEWAY)?;
     ensure!(journal.contains("Watchdog timeout"), "{journal}");
     ensure!(machine.property(GATEWAY, "NRestarts")? == "1", "one that is fed lives on:\n{journal}");
@@ -89,9 +83,7 @@ fn a_nebd_that_is_killed_comes_back_and_the_gateway_goes_on() -> anyhow::Result<
     machine.systemctl(&["kill", "--signal", "KILL", NEBD])?;
     host::wait_for_another(&machine, NEBD, &nebd)?;
     machine.wait_for(NEBD, "NRestarts", "1", LIMIT)?;
-    for load in host::loads(&machine)? {
-        load.finish()?;
-    }
+    host::loads(&machine)?.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, GATEWAY)? == gateway, "nebd's end must not touch the gateway");
     machine.finish();
     Ok(())

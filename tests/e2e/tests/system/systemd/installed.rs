@@ -4,6 +4,7 @@
 use super::host::{self, GATEWAY, NEBD};
 use anyhow::{Context, ensure};
 use spline_harness::binaries::INSTALLED;
+use spline_harness::ensure_contains;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -125,8 +126,7 @@ fn each_process_is_its_own_user_and_sockets_are_for_their_groups() -> anyhow::Re
     }
 
     // nebd also confines itself, which the unit must allow.
-    let journal = machine.journal(NEBD)?;
-    ensure!(journal.contains("seccomp=true"), "{journal}");
+    ensure_contains(&machine.journal(NEBD)?, "seccomp=true")?;
     machine.finish();
     Ok(())
 }

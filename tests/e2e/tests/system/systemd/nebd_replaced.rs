@@ -5,10 +5,9 @@ use super::host::{self, GATEWAY, LIMIT, NBD_SOCKET, NEBD, VHOST_SOCKET};
 use crate::guest::scripts::script;
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, Workload};
+use spline_fault::workload::{BLOCKS, DEPTH, Workload};
 use spline_harness::guest::Machine as Hardware;
 use spline_harness::{Guest, Machine, Stalls, binaries, rounds};
-use std::io::Write;
 
 /// Answers of the guest's disk to wait for before and after each replacement.
 const BEATS: usize = 5;
@@ -44,7 +43,8 @@ fn another_build_of_nebd_takes_over_under_load() -> anyhow::Result<()> {
     let text = script(&[], include_str!("../guest/scripts/faults.sh"));
     let mut guest = Guest::start(dir.path(), "nebd", &hardware, &text)?;
     // A client that names no export, because this one has no name.
-    let client = Workload::start(&machine.path(NBD_SOCKET), "", History::new(BLOCKS), 1);
+    let client =
+        Workload::start_with(DEPTH, &machine.path(NBD_SOCKET), "", History::new(BLOCKS), 1);
     client.expect_nebd_to_die();
 
     let mut stalls = Stalls::default();
@@ -74,7 +74,6 @@ fn another_build_of_nebd_takes_over_under_load() -> anyhow::Result<()> {
     guest.finish().context("no error in the guest")?;
     ensure!(host::main_pid(&machine, GATEWAY)? == gateway, "the gateway lives on");
     machine.finish();
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     Ok(())
 }

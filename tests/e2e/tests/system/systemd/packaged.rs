@@ -2,6 +2,7 @@
 //! running guest, removed, purged. Also the archive of `make dist`, with stand-ins for programs.
 
 use super::host::{self, GATEWAY, LIMIT, NEBD};
+use super::load::Load;
 use anyhow::{Context, ensure};
 use spline_harness::binaries::INSTALLED;
 use spline_harness::{Machine, binaries, tool};
@@ -127,9 +128,7 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     let said = machine.fails("dpkg", &["--remove", PACKAGE])?;
     ensure!(said.contains(NEBD), "names what still serves a guest: {said}");
     ensure!(processes()?.1 == before.1, "nebd keeps running");
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     machine.systemctl(&["disable", "--now", NEBD])?;
     machine.run("dpkg", &["--remove", PACKAGE])?;
     machine.wait_for(GATEWAY, "ActiveState", "inactive", LIMIT)?;

@@ -5,7 +5,6 @@ use crate::guest::scripts::script;
 use anyhow::{Context, ensure};
 use spline_harness::guest::Machine as Hardware;
 use spline_harness::{Guest, Machine, Stalls, rounds};
-use std::io::Write;
 use std::time::{Duration, Instant};
 
 /// Answers of the disk to wait for before and after each event.
@@ -77,8 +76,7 @@ mod soak {
         guest.finish()?;
         ensure!(host::main_pid(&machine, NEBD)? == nebd, "nebd lives on");
         machine.finish();
-        // Not with a macro, because the test harness would hide the table of a successful test.
-        let _ = write!(std::io::stderr(), "\n{stalls}");
+        stalls.print();
         Ok(())
     }
 }

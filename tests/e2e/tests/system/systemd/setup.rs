@@ -11,7 +11,7 @@ use super::load::Load;
 use anyhow::{Context, ensure};
 use hosts::{Host, Hosts, Interruptions};
 use reconnecting_disk::ReconnectingDisk;
-use spline_harness::wait_until;
+use spline_harness::{ensure_contains, wait_until};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Instant;
@@ -99,8 +99,7 @@ fn take_disks_back(hosts: &Hosts) -> anyhow::Result<()> {
     third.refuses("spline disk add /dev/sdc --wipe --confirm /dev/sdc", "may be one of them")?;
 
     for host in [second, third] {
-        let said = host.sh("spline disk add /dev/sdb")?;
-        ensure!(said.contains("with its data"), "{said}");
+        ensure_contains(&host.sh("spline disk add /dev/sdb")?, "with its data")?;
     }
     first.sh("spline status --wait 2min && spline volume save kept /tmp/b")?;
     first.sh("cmp /tmp/a /tmp/b").map(drop)

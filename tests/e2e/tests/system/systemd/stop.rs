@@ -46,9 +46,7 @@ fn clients_wait_while_the_gateway_is_stopped_and_go_on() -> anyhow::Result<()> {
     machine.systemctl(&["start", GATEWAY])?;
     beat(&mut loads)?;
 
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "nebd lives on");
     machine.finish();
     Ok(())
@@ -74,9 +72,7 @@ fn a_restart_drains_and_clients_go_on() -> anyhow::Result<()> {
 
     machine.systemctl(&["restart", "spline.target"])?;
     beat(&mut loads)?;
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     drained(&machine, 2)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "nebd lives on");
     machine.finish();

@@ -6,7 +6,6 @@ use super::load::Load;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use spline_harness::{Machine, Stalls, binaries, rounds, wait_until};
-use std::io::Write;
 
 /// Rounds in `make test-system`.
 const USUAL_ROUNDS: usize = 2;
@@ -95,16 +94,13 @@ fn to_another_build_and_back(gateway_config: &str) -> anyhow::Result<(usize, usi
 
     let links_after = links_opened(&machine)?;
     ensure!(machine.property(GATEWAY, "NRestarts")? == "0");
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "an upgrade never restarts nebd");
     let journal = machine.journal(GATEWAY)?;
     ensure!(!journal.contains("oom_score_adj"), "the unit lets it be expendable:\n{journal}");
 
     machine.finish();
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
     Ok((links, links_after))
 }
 
@@ -132,9 +128,7 @@ fn the_one_that_took_over_is_watched_and_restarted_as_the_first_was() -> anyhow:
     machine.systemctl(&["restart", GATEWAY])?;
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
 
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     let journal = machine.journal(GATEWAY)?;
     ensure!(journal.matches("gateway has left").count() == 1, "{journal}");
     machine.finish();
@@ -192,9 +186,7 @@ fn a_build_that_can_not_serve_leaves_the_old_one_serving() -> anyhow::Result<()>
     host::replace(&machine, PROGRAM, &std::fs::read(binaries::find(PROGRAM)?)?)?;
     reload(&machine, &mut loads)?;
 
-    for load in loads {
-        load.finish()?;
-    }
+    loads.into_iter().try_for_each(Load::finish)?;
     ensure!(host::main_pid(&machine, NEBD)? == nebd, "nebd lives on");
     machine.finish();
     Ok(())

@@ -3,12 +3,12 @@
 //! restart. Needs root to mount a file system.
 
 use anyhow::{Context, bail, ensure};
-use spline_fault::block;
 use spline_fault::history::History;
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually, retry};
 use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Cluster, Export, Shape, wait_until};
+use spline_harness::{Cluster, Export, Shape};
 
 /// Size of the disk: room for the log's segments (five of 32 MiB), the reserve (72 MiB) and about
 /// 250 MiB of data.
@@ -59,7 +59,7 @@ impl Checker {
     fn verify(&mut self) -> anyhow::Result<()> {
         for chunk in 0..CHUNKS {
             let offset = chunk as u64 * CHUNK_BYTES;
-            let data = self.client.succeed(Kind::Read, offset, block::BYTES as u32, &[])?;
+            let data = self.client.read(offset, block::BYTES as u32)?;
             let version = block::read(chunk as u64, &data).map_err(anyhow::Error::msg)?;
             self.history.read(chunk, version).map_err(anyhow::Error::msg)?;
         }
@@ -90,9 +90,9 @@ impl Checker {
         {
             let data = vec![(round + chunk) as u8 + 1; 1 << 20];
             let offset = chunk as u64 * CHUNK_BYTES + (1 << 20);
-            let wrote = self.client.succeed(Kind::Write, offset, data.len() as u32, &data);
+            let wrote = self.client.write(offset, &data);
             wrote.with_context(|| format!("round={round} chunk={chunk}"))?;
-            let found = self.client.succeed(Kind::Read, offset, data.len() as u32, &[])?;
+            let found = self.client.read(offset, data.len() as u32)?;
             ensure!(found == data, "reads something else: round={round} chunk={chunk}");
         }
         Ok(())
@@ -128,11 +128,11 @@ impl Fixture {
     /// Fills the disk, and waits until every chunkserver knows that this one has no room for
     /// another chunk.
     fn fill(&mut self) -> anyhow::Result<()> {
-        wait_until("log and pool to be prepared", RECOVERY_LIMIT, || {
+        retry("log and pool to be prepared", || {
             let segments = self.cluster.metric(SMALL, "spline_wal_segments_ready")?;
             let files = self.cluster.metric(SMALL, "spline_chunkserver_pool_files")?;
             ensure!(segments >= 2.0 && files >= 2.0, "segments={segments} files={files}");
-            Ok(Some(()))
+            Ok(())
         })?;
         self.disk.fill()?;
         // Uses up free slots, which can not be replaced.
@@ -171,9 +171,9 @@ impl Fixture {
     }
 
     fn wait_until_full(&self, full: bool) -> anyhow::Result<()> {
-        wait_until("cluster status to say so", RECOVERY_LIMIT, || {
+        eventually("cluster status to say so", || {
             let said = self.cluster.status()?.server(SMALL).is_some_and(|server| server.full);
-            Ok((said == full).then_some(()))
+            Ok(said == full)
         })
     }
 
@@ -204,10 +204,7 @@ fn new_chunks_are_refused_until_there_is_room_and_the_rest_goes_on() {
     fixture.checker.verify().expect("nothing acknowledged is lost");
 
     fixture.disk.free().expect("frees the disk");
-    wait_until("writes to go on", RECOVERY_LIMIT, || {
-        Ok(fixture.checker.write(refused[0])?.then_some(()))
-    })
-    .expect("goes on by itself");
+    eventually("writes to go on", || fixture.checker.write(refused[0])).expect("goes on by itself");
     fixture.wait_until_full(false).expect("cluster status says so");
     assert_eq!(fixture.cluster.chunkservers[SMALL].id(), process, "without a restart");
     let said = fixture.cluster.chunkservers[SMALL].log().expect("log");
@@ -239,7 +236,7 @@ fn a_disk_full_of_chunks_goes_on_and_takes_back_what_is_discarded_and_deleted() 
     let mut export = fixture.cluster.export("other", false).expect("export");
     let mut other = export.connect().expect("connects");
     for piece in 0..16 {
-        other.succeed(Kind::Write, piece << 20, 1 << 20, &vec![9; 1 << 20]).expect("writes");
+        other.write(piece << 20, &vec![9; 1 << 20]).expect("writes");
     }
     let written = fixture.add_ballast().expect("fills the disk");
     assert!(written > DISCARDED, "the disk was full after {written} MiB");
@@ -247,9 +244,7 @@ fn a_disk_full_of_chunks_goes_on_and_takes_back_what_is_discarded_and_deleted() 
     fixture.checker.overwrite(FEW_ROUNDS).expect("what has its place goes on");
 
     let writes_again = |fixture: &mut Fixture, chunk: usize| {
-        wait_until("space to be used again", RECOVERY_LIMIT, || {
-            Ok(fixture.checker.write(chunk)?.then_some(()))
-        })
+        eventually("space to be used again", || fixture.checker.write(chunk))
     };
     fixture
         .checker

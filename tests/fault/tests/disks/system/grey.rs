@@ -7,7 +7,6 @@ mod soak;
 use anyhow::{Context, Result, ensure};
 use spline_fault::grey::{Fault, Testbed, TestbedPlan, VOLUME};
 use spline_fault::workload::{RECOVERY_LIMIT, Workload};
-use spline_harness::wait_until;
 
 /// Requests in flight. If one copyset stood still, all would soon wait for it.
 const DEPTH: usize = 8;
@@ -64,9 +63,7 @@ fn a_disk_that_hangs_is_left_named_and_removed() -> Result<()> {
 
         let process = &testbed.nodes[sick].process;
         process.ask_to_end()?;
-        wait_until("the stop to give up", RECOVERY_LIMIT, || {
-            Ok(process.log()?.contains("without a complete shutdown").then_some(()))
-        })
+        process.wait_for_log("without a complete shutdown", RECOVERY_LIMIT)
     })
 }
 

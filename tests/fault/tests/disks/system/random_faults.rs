@@ -13,6 +13,7 @@ use spline_fault::free_space::FreeSpace;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
 use spline_fault::large_load::{self, LargeLoad};
+use spline_fault::retry;
 use spline_fault::schedule::{Costs, LEASE, Mistake, PlannedStep, Schedule, Seizure, Side, Step};
 use spline_fault::server_disks::{SMALL_BYTES, ServerDisks};
 use spline_fault::workload::{BLOCKS, DEPTH, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
@@ -85,7 +86,7 @@ impl Fixture {
             first_data_dir: Some(server_disks.first_data_dir()),
             ..Shape::default()
         })?;
-        let Rig::Cluster(cluster) = &rig else { unreachable!("a cluster") };
+        let cluster = rig.as_cluster();
         let other = cluster.second_gateway()?;
         let stranger = cluster.stranger()?;
         std::fs::create_dir(rig.dir().join(ELSEWHERE))?;
@@ -103,14 +104,8 @@ impl Fixture {
             large_load.wait_for_progress(1)?;
         }
 
-        let start = |(export, number): (&Export, u64)| {
-            Workload::start(
-                &export.socket,
-                &export.volume,
-                History::new(BLOCKS),
-                seed.wrapping_add(number),
-            )
-        };
+        let start =
+            |(export, number): (&Export, u64)| Workload::start(export, seed.wrapping_add(number));
         let loads = exports.iter().zip(1..).map(start).collect();
         let guest_load = Some(GuestLoad::start(&guest.socket, History::new(BLOCKS), seed));
 
@@ -138,7 +133,7 @@ impl Fixture {
     }
 
     fn cluster(&mut self) -> &mut Cluster {
-        cluster_of(&mut self.rig)
+        self.rig.as_cluster_mut()
     }
 
     fn rooms(&self) -> impl Iterator<Item = &FreeSpace> {
@@ -220,7 +215,7 @@ impl Fixture {
                 // majority.
                 self.cluster().wait_until_led()?;
                 self.cluster().chunkservers[number].kill9()?;
-                self.server_disks.keep_majority_without(cluster_of(&mut self.rig), number)?;
+                self.server_disks.keep_majority_without(self.rig.as_cluster_mut(), number)?;
                 self.away = Some((number, None));
             }
             Step::MistakeChunkserver(number, mistake) => {
@@ -238,7 +233,7 @@ impl Fixture {
                 self.cluster().chunkservers[number].start()?;
             }
             Step::ReplaceDisk(number) => self.rebuild(number)?,
-            Step::SwapDisks(number) => self.server_disks.swap(cluster_of(&mut self.rig), number)?,
+            Step::SwapDisks(number) => self.server_disks.swap(self.rig.as_cluster_mut(), number)?,
             Step::FillDisk => {
                 self.cluster().wait_until_led()?;
                 self.rooms().for_each(FreeSpace::runs_short);
@@ -247,7 +242,7 @@ impl Fixture {
             }
             Step::FreeDisk => {
                 self.server_disks.free(
-                    cluster_of(&mut self.rig),
+                    self.rig.as_cluster_mut(),
                     &self.large,
                     large_load::USED_BYTES,
                 )?;
@@ -260,7 +255,7 @@ impl Fixture {
 
     /// Replaces a disk, and checks that the new one was not filled from the logs alone.
     fn rebuild(&mut self, number: usize) -> anyhow::Result<()> {
-        let cluster = cluster_of(&mut self.rig);
+        let cluster = self.rig.as_cluster_mut();
         self.server_disks.replace(cluster, number)?;
         let pieces = cluster.metric(number, "spline_raft_snapshot_items_received")?;
         ensure!(pieces > 0.0, "the new disk got no data by a snapshot");
@@ -269,7 +264,7 @@ impl Fixture {
 
     /// Starts a chunkserver with an error in its setup, or corrects that.
     fn mistake(&mut self, number: usize, mistake: Mistake, is_made: bool) -> anyhow::Result<()> {
-        let cluster = cluster_of(&mut self.rig);
+        let cluster = self.rig.as_cluster_mut();
         match mistake {
             Mistake::Unmounted => self.server_disks.mount(cluster, number, None, !is_made),
             Mistake::LogUnmounted => {
@@ -294,7 +289,7 @@ impl Fixture {
             let load = self.loads.remove(position);
             load.threaten();
             let history = self.work_elsewhere(name, taking, || load.end_of_ownership())?;
-            let load = Workload::start(&self.exports[position].socket, name, history, self.seed);
+            let load = Workload::resume(&self.exports[position], history, self.seed);
             self.loads.insert(position, load);
         } else {
             let load = self.guest_load.take().context("its volume is elsewhere")?;
@@ -314,7 +309,7 @@ impl Fixture {
         taking: Seizure,
         end: impl FnOnce() -> anyhow::Result<History>,
     ) -> anyhow::Result<History> {
-        let cluster = cluster_of(&mut self.rig);
+        let cluster = self.rig.as_cluster_mut();
         let (dir, (other, socket)) = (cluster.dir().join(ELSEWHERE), &mut self.other);
         let mut export = if taking.force {
             Export::start_by_force(&dir, socket, volume)?
@@ -323,7 +318,7 @@ impl Fixture {
             Export::start(&dir, socket, volume, false)?
         };
         let history = end().context("clients of the gateway that has lost the volume")?;
-        let load = Workload::start(&export.socket, volume, history, self.seed);
+        let load = Workload::resume(&export, history, self.seed);
         load.wait_for_progress(PROGRESS)?;
         match taking.killed {
             Some(Side::Old) => cluster.gateway.restart()?,
@@ -360,10 +355,10 @@ impl Fixture {
 
     /// Waits until an operator can act, because the gateway and the metadata server listen.
     fn wait_until_steered(&mut self) -> anyhow::Result<()> {
-        wait_until("the gateway and the metadata server to answer", RECOVERY_LIMIT, || {
+        retry("the gateway and the metadata server to answer", || {
             self.rig.gateway_status()?;
             self.cluster().status()?;
-            Ok(Some(()))
+            Ok(())
         })
     }
 
@@ -388,7 +383,7 @@ impl Fixture {
             nebd.kill9()?;
         }
 
-        let cluster = cluster_of(&mut self.rig);
+        let cluster = self.rig.as_cluster_mut();
         cluster.restart_all()?;
         for (export, history) in self.exports.iter_mut().zip(&mut histories) {
             export.nebd.start()?;
@@ -402,14 +397,9 @@ impl Fixture {
             .try_for_each(|lane| lane.verify(&self.large))
             .context("after a cold start")?;
 
-        check_all_sound(cluster_of(&mut self.rig))?;
+        check_all_sound(self.rig.as_cluster_mut())?;
         Ok(self.costs.stalls())
     }
-}
-
-fn cluster_of(rig: &mut Rig) -> &mut Cluster {
-    let Rig::Cluster(cluster) = rig else { unreachable!("a cluster") };
-    cluster
 }
 
 /// Not with a macro, because the test harness would hide the output of a successful test.

@@ -27,10 +27,7 @@ fn no_call_fails_under_kills_on_linux_6_1() -> Result<()> {
         let linux = guest.wait_for("mounted on")?;
         ensure!(linux.starts_with("6.1."), "{linux}");
 
-        let mut run = |command: &str| {
-            guest.tell(command)?;
-            guest.wait_for("done")
-        };
+        let mut run = |command: &str| guest.ask(command, "done");
         for mount in ["a", "b"].iter().cycle().take(rounds(1) * ROUND_CYCLES) {
             run(&format!("replace serve {mount}; probe; replace hold {mount}"))?;
             server.restart()?;

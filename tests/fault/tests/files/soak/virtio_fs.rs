@@ -3,10 +3,10 @@
 use crate::fixture::{Fixture, spline};
 use anyhow::{Context, Result};
 use rustix::process::Signal;
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::eventually;
 use spline_harness::MountProcess::{Client, Holder};
 use spline_harness::guest::Machine;
-use spline_harness::{Guest, Process, rounds, wait_until};
+use spline_harness::{Guest, Process, rounds};
 
 const ROUND_CYCLES: usize = 5;
 
@@ -48,7 +48,7 @@ fn a_guest_builds_and_verifies_a_tree_while_client_and_server_are_killed() -> Re
     let arguments = arguments.iter().map(Into::into).collect();
     let mut daemon = Process::new("virtiofsd", program.into(), arguments, &dir.local);
     daemon.start()?;
-    wait_until("virtiofsd", RECOVERY_LIMIT, || Ok(socket.exists().then_some(())))?;
+    eventually("virtiofsd", || Ok(socket.exists()))?;
 
     let machine = Machine { more: words("qemu")?, ..Machine::new([]) };
     let script = format!("set -eu\nmodprobe virtiofs\n{}{SCRIPT}", words("guest")?.join(" "));
@@ -68,6 +68,6 @@ fn a_guest_builds_and_verifies_a_tree_while_client_and_server_are_killed() -> Re
     guest.tell("stop")?;
     println!("trees={}", guest.finish()?.len());
     dir.shell("cd $B/tree; sha256sum --check --quiet ../sums")?;
-    wait_until("virtiofsd to end", RECOVERY_LIMIT, || Ok((!daemon.is_running()?).then_some(())))?;
+    eventually("virtiofsd to end", || Ok(!daemon.is_running()?))?;
     fixture.finish()
 }

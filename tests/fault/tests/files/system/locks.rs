@@ -6,8 +6,9 @@ use libc::{F_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_RDLCK, F_SETLK, F_UNLCK, F_WRLC
 use rustix::io::Errno;
 use rustix::process::Signal;
 use spline_fault::operator::list;
+use spline_fault::retry;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{MountProcess, Process, wait_until};
+use spline_harness::{MountProcess, Process};
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::Range;
@@ -115,12 +116,12 @@ fn a_signal_ends_a_wait(fixture: &Fixture) -> Result<()> {
 }
 
 fn wait_for_waiters(fixture: &Fixture, count: u64) -> Result<()> {
-    wait_until("waiting locks", RECOVERY_LIMIT, || {
+    retry("waiting locks", || {
         let info = spline(&fixture.cluster, "fs info shared")?;
         let waiting =
             list(&info["details"]["mounts"]).iter().filter_map(|it| it["waiting_locks"].as_u64());
         ensure!(waiting.sum::<u64>() == count, "expected {count}: {info}");
-        Ok(Some(()))
+        Ok(())
     })
 }
 

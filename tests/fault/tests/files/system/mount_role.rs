@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use spline_fault::operator::ensure_refused;
 use spline_fileclient::{Admin, Locator, Target};
 use spline_harness::network::Namespace;
-use spline_harness::{Cluster, FileServer, Mount, metrics, tool};
+use spline_harness::{Cluster, FileServer, Mount, ensure_error, metrics, tool};
 use spline_rpc::mds::{self as pb, file_systems_client::FileSystemsClient};
 use spline_rpc::required_roles::RIGHTS;
 use spline_rpc::{channel, raw_message};
@@ -55,8 +55,7 @@ fn a_host_with_the_role_mount_keeps_to_its_prefix() -> Result<()> {
                 is_refused_all_other_calls(&to_mds).await?;
                 learns_nothing_of(&foreign, &to_mds, &server).await?;
                 for address in &chunkservers {
-                    let refusal = greet(*address).await.err().context("a chunkserver admits it")?;
-                    ensure!(format!("{refusal:#}").contains("role"), "{refusal:#}");
+                    ensure_error(greet(*address).await, "role")?;
                 }
                 Ok(())
             })
@@ -100,8 +99,7 @@ fn mounts_only_its_own(cluster: &Cluster, trust: &Path) -> Result<()> {
     shell(own.path(), large)?;
 
     for name in ["foreign", "foreign@s"] {
-        let refusal = Mount::new(cluster, name, "app", &[&trust]).err().context("it is mounted")?;
-        ensure!(format!("{refusal:#}").contains("team/"), "{refusal:#}");
+        ensure_error(Mount::new(cluster, name, "app", &[&trust]), "team/")?;
     }
     own.unmount()
 }

@@ -1,9 +1,9 @@
 //! Mounts of a snapshot, of one directory and for reading alone, and directory quotas.
 
 use crate::fixture::{Fixture, shell, spline};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use spline_fault::operator::ensure_refused;
-use spline_harness::Mount;
+use spline_harness::{Mount, ensure_error};
 
 #[test]
 fn a_mount_shows_a_snapshot_or_a_directory_and_may_be_read_only() -> Result<()> {
@@ -14,8 +14,7 @@ fn a_mount_shows_a_snapshot_or_a_directory_and_may_be_read_only() -> Result<()> 
     dir.shell("echo new >$A/alice/file; rm $A/alice/large")?;
 
     let mount = |name, options: &[&str]| Mount::new(&fixture.cluster, name, "c", options);
-    let missing = mount("shared", &["path=/home/bob"]).err().context("it was mounted")?;
-    ensure!(format!("{missing:#}").contains("no such directory"), "{missing:#}");
+    ensure_error(mount("shared", &["path=/home/bob"]), "no such directory")?;
     let old = mount("shared@old", &["path=/home/alice"])?;
     let reader = mount("shared", &["ro"])?;
     let alice = mount("shared", &["path=/home/alice"])?;

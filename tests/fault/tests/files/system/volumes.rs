@@ -4,9 +4,9 @@ use crate::fixture::{Fixture, check, ensure_fails, shell, spline, start_cluster}
 use anyhow::{Context, Result, ensure};
 use rustix::io::Errno;
 use rustix::process::Signal;
+use spline_fault::eventually;
 use spline_fault::operator::ensure_refused;
-use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::{Cluster, Export, Mount, MountProcess, wait_until};
+use spline_harness::{Cluster, Export, Mount, MountProcess, ensure_error};
 use std::fs;
 
 /// Mounts a file system for a script, and checks it afterwards.
@@ -87,7 +87,7 @@ fn a_file_system_grows_returns_from_the_trash_and_is_no_disk() -> Result<()> {
     let size = || rustix::fs::statvfs(fixture.b.path()).map(|it| it.f_blocks * it.f_frsize);
     ensure!(size()? <= 1 << 30);
     spline(cluster, "volume resize shared +2G")?;
-    wait_until("the new size", RECOVERY_LIMIT, || Ok((size()? > 2 << 30).then_some(())))?;
+    eventually("the new size", || Ok(size()? > 2 << 30))?;
 
     shell(fixture.a.path(), "echo kept >file")?;
     ensure_refused(cluster, &["volume", "rm", "shared", "--yes"], "mount")?;
@@ -98,8 +98,7 @@ fn a_file_system_grows_returns_from_the_trash_and_is_no_disk() -> Result<()> {
     let refusal = Export::refused(cluster.dir(), &cluster.gateway_socket(), "shared")?;
     ensure!(refusal.contains("file system"), refusal);
     cluster.create_volume("disk", "1G")?;
-    let refusal = Mount::new(cluster, "disk", "a", &[]).err().context("it was mounted")?;
-    ensure!(format!("{refusal:#}").contains("file system"), "{refusal:#}");
+    ensure_error(Mount::new(cluster, "disk", "a", &[]), "file system")?;
 
     spline(cluster, "volume rm shared --yes")?;
     spline(cluster, "trash restore shared --as back")?;

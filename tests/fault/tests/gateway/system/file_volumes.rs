@@ -3,35 +3,14 @@
 //! size are served to the last byte. Needs root for a file system and a loop device.
 
 use anyhow::ensure;
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::eventually;
+use spline_harness::loop_device::AttachedFile;
 use spline_harness::nbd::{Kind, errno};
 use spline_harness::small_disk::SmallDisk;
-use spline_harness::{Export, Rig, Tool, metrics, ports, wait_until};
+use spline_harness::{Export, Rig, Tool, ensure_contains, metrics, ports};
 use std::fs::File;
-use std::path::{Path, PathBuf};
 
 const MIB: u64 = 1 << 20;
-
-/// A file as a block device of 4096-byte sectors.
-struct Device(PathBuf);
-
-impl Device {
-    fn over(file: &Path) -> anyhow::Result<Self> {
-        let sectors = ["--find", "--show", "--sector-size", "4096"];
-        let shown = Tool::new("losetup").args(sectors).args([file]).run()?;
-        Ok(Self(shown.trim().into()))
-    }
-}
-
-impl Drop for Device {
-    fn drop(&mut self) {
-        if let Err(error) =
-            Tool::new("losetup").args(["--detach".as_ref(), self.0.as_os_str()]).run()
-        {
-            eprintln!("can not give a loop device back: {error:#}");
-        }
-    }
-}
 
 /// Writes and flushes with a client of another project.
 fn write_through(export: &Export) -> Tool {
@@ -54,14 +33,11 @@ fn guests_on_a_full_disk_get_errors_that_the_log_explains() -> anyhow::Result<()
         let (error, _) = client.call(Kind::Write, at * MIB, 65_536, &[1; 65_536])?;
         ensure!(error == errno::ENOSPC, "errno={error}");
     }
-    let said = write_through(&export).fails()?;
-    ensure!(said.contains("No space left on device"), "{said}");
+    ensure_contains(&write_through(&export).fails()?, "No space left on device")?;
     // nebd reports the errors of its guests to the gateway once a second.
     let counted =
         format!("spline_gateway_volume_faults_total{{volume=\"{volume}\",fault=\"no_space\"}}");
-    wait_until("the gateway to hear of it", RECOVERY_LIMIT, || {
-        Ok((metrics::sum(page, &counted)? >= 6.0).then_some(()))
-    })?;
+    eventually("the gateway to hear of it", || Ok(metrics::sum(page, &counted)? >= 6.0))?;
     let log = rig.gateway().log()?;
     let lines: Vec<&str> =
         log.lines().filter(|line| line.contains("requests of a guest fail")).collect();
@@ -70,7 +46,7 @@ fn guests_on_a_full_disk_get_errors_that_the_log_explains() -> anyhow::Result<()
         ensure!(line.contains(part), "{part:?} is not in {line}");
     }
     disk.free()?;
-    client.succeed(Kind::Write, 0, 65_536, &[1; 65_536])?;
+    client.write(0, &[1; 65_536])?;
     write_through(&export).run().map(drop)
 }
 
@@ -83,7 +59,7 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
     std::fs::write(&small, &content)?;
     // The kernel reads whole sectors only, so nobody can use the last 512 bytes.
     File::create(&large)?.set_len(8 * MIB + 512)?;
-    let device = Device::over(&large)?;
+    let device = AttachedFile::new(&large, &["--sector-size", "4096"])?;
 
     for (path, bytes, start) in
         [(&small, 374_272, content.as_slice()), (&device.0, 8 * MIB, &[0; 4096])]
@@ -94,18 +70,15 @@ fn files_and_devices_are_served_to_their_last_byte() -> anyhow::Result<()> {
         let export = rig.export(&volume, false)?;
         let mut client = export.connect()?;
         ensure!(client.size() == bytes, "{volume} size={}", client.size());
-        let found = client.succeed(Kind::Read, 0, start.len() as u32, &[])?;
+        let found = client.read(0, start.len() as u32)?;
         ensure!(found == start, "{volume} reads something else");
         let last = bytes - 512;
-        client.succeed(Kind::Write, last, 512, &[9; 512])?;
-        ensure!(client.succeed(Kind::Read, last, 512, &[])? == [9; 512], "{volume}");
+        client.write(last, &[9; 512])?;
+        ensure!(client.read(last, 512)? == [9; 512], "{volume}");
         for kind in [Kind::WriteZeroes, Kind::Trim] {
             client.succeed(kind, last + 256, 256, &[])?;
         }
-        ensure!(
-            client.succeed(Kind::Read, last, 512, &[])? == [[9; 256], [0; 256]].concat(),
-            "{volume}"
-        );
+        ensure!(client.read(last, 512)? == [[9; 256], [0; 256]].concat(), "{volume}");
         client.succeed(Kind::Flush, 0, 0, &[])?;
     }
 

@@ -5,11 +5,10 @@
 mod migration;
 
 use anyhow::{Context, ensure};
+use spline_fault::eventually;
 use spline_fault::history::History;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
-use spline_harness::nbd::Kind;
-use spline_harness::{Ceph, Export, Rig, Stalls, rounds, tempdir, wait_until};
-use std::io::Write;
+use spline_harness::{Ceph, Export, Rig, Stalls, ensure_contains, rounds, tempdir};
 use std::path::Path;
 
 /// Answers to wait for before and after a fault.
@@ -50,8 +49,7 @@ fn images_of_ceph() {
         }
         println!("{name}: ok ({:.1} s)", begun.elapsed().as_secs_f64());
     }
-    // Not with a macro, because the test harness would hide the table of a successful test.
-    let _ = write!(std::io::stderr(), "\n{stalls}");
+    stalls.print();
 }
 
 fn ceph(rig: &mut Rig) -> anyhow::Result<&mut Ceph> {
@@ -97,7 +95,7 @@ fn killed_and_upgraded(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()>
 
     for round in 0..rounds(1) as u64 {
         for kind in ["gateway killed", "gateway upgraded", "gateway restarted"] {
-            let workload = Workload::start(&export.socket, &export.volume, history, round);
+            let workload = Workload::resume(&export, history, round);
             workload.wait_for_progress(PROGRESS)?;
             match kind {
                 "gateway killed" => rig.gateway_mut().restart()?,
@@ -128,9 +126,7 @@ fn many_are_handed_over(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()
     let exports = (0..many).map(|number| rig.serve(&format!("many{number}"), EXPORT_BYTES));
     let exports = exports.collect::<anyhow::Result<Vec<Export>>>()?;
     // Few requests, so that the OSDs, which share two processors with everything else, keep up.
-    let start = |export: &Export| {
-        Workload::start_with(1, &export.socket, &export.volume, History::new(BLOCKS), 1)
-    };
+    let start = |export: &Export| Workload::shallow(1, export, 1);
     let loads: Vec<Workload> = exports.iter().map(start).collect();
     loads.iter().try_for_each(|load| load.wait_for_progress(FEW))?;
     let told = rig.upgrade(None)?;
@@ -144,15 +140,13 @@ fn many_are_handed_over(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()
 /// The old gateway is suspended meanwhile, and its writes come late.
 fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("taken", EXPORT_BYTES)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
 
     let other = other_host(rig, "")?;
     let said = Export::refused(other.dir(), &other.gateway_socket(), &export.volume)?;
-    ensure!(
-        said.contains("another Ceph client has the image") && said.contains("--force"),
-        "{said}"
-    );
+    ensure_contains(&said, "another Ceph client has the image")?;
+    ensure_contains(&said, "--force")?;
     load.wait_for_progress(PROGRESS)?;
 
     load.threaten();
@@ -161,16 +155,13 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let mut client = second.connect()?;
     let zeros = vec![0; 1 << 20];
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {
-        client.succeed(Kind::Write, at, zeros.len() as u32, &zeros)?;
+        client.write(at, &zeros)?;
     }
 
     rig.gateway().cont()?;
     load.end_of_ownership()?;
     for at in (0..EXPORT_BYTES).step_by(zeros.len()) {
-        ensure!(
-            client.succeed(Kind::Read, at, zeros.len() as u32, &[])? == zeros,
-            "a late write: offset={at}"
-        );
+        ensure!(client.read(at, zeros.len() as u32)? == zeros, "a late write: offset={at}");
     }
     Ok(())
 }
@@ -180,8 +171,7 @@ fn taken_by_another_host(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     let volumes = (0..5).map(|number| rig.serve(&format!("shared{number}"), EXPORT_BYTES));
     let exports = volumes.collect::<anyhow::Result<Vec<Export>>>()?;
-    let start =
-        |export: &Export| Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let start = |export: &Export| Workload::start(export, 1);
     let mut loads: Vec<Workload> = exports.iter().map(start).collect();
     loads.iter().try_for_each(|load| load.wait_for_progress(PROGRESS))?;
     let other = other_host(rig, "")?;
@@ -204,7 +194,7 @@ fn another_image_is_taken(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<
 /// writes are older.
 fn written_elsewhere(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("elsewhere", EXPORT_BYTES)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
     load.threaten();
     rig.gateway_mut().kill9()?;
@@ -217,7 +207,7 @@ fn written_elsewhere(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 
 fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("foreign", EXPORT_BYTES)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
     let (dir, ceph) = (tempdir()?, ceph(rig)?);
     let diff = dir.path().join("diff").display().to_string();
@@ -228,12 +218,11 @@ fn foreign_clients(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     load.wait_for_progress(PROGRESS)?;
     ceph.rbd(&["export-diff", "foreign@one", &diff]).run()?;
     ceph.rbd(&["resize", "--size", &format!("{}B", 2 * EXPORT_BYTES), "foreign"]).run()?;
-    wait_until("the new size", RECOVERY_LIMIT, || {
+    eventually("the new size", || {
         let client = export.connect()?;
-        Ok((client.size() == 2 * EXPORT_BYTES).then_some(()))
+        Ok(client.size() == 2 * EXPORT_BYTES)
     })?;
-    load.wait_for_progress(PROGRESS)?;
-    load.finish().map(drop)
+    load.finish_after(PROGRESS)
 }
 
 fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
@@ -245,7 +234,7 @@ fn without_a_lock(rig: &mut Rig, stalls: &mut Stalls) -> anyhow::Result<()> {
     ensure!(said.contains("rbd feature enable rbd/unlocked exclusive-lock"), "{said}");
     let mut other = other_host(rig, UNLOCKED)?;
     let export = other.export("rbd:rbd/unlocked", false)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
     other.gateway_mut().restart()?;
     load.wait_for_progress(PROGRESS)?;
@@ -275,31 +264,28 @@ fn without_the_right_to_blocklist(rig: &mut Rig, _: &mut Stalls) -> anyhow::Resu
     ceph.rbd(&["create", "--size", &format!("{EXPORT_BYTES}B"), "weak"]).run()?;
     let mut weak = Rig::file_with(&weak_user(ceph, "weak", dir.path())?)?;
     let export = weak.export("rbd:rbd/weak", false)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
     weak.gateway_mut().restart()?;
-    wait_until("the gateway to say so", RECOVERY_LIMIT, || {
-        Ok(weak.gateway().log()?.contains("Ceph's user has not the rights").then_some(()))
-    })?;
+    weak.gateway().wait_for_log("Ceph's user has not the rights", RECOVERY_LIMIT)?;
     ceph.ceph(&["auth", "caps", "client.weak", "mon", "profile rbd", "osd", OSD_RIGHTS])?;
-    load.wait_for_progress(PROGRESS)?;
-    load.finish().map(drop)
+    load.finish_after(PROGRESS)
 }
 
 fn snapshots(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("base", 4 << 20)?;
     let mut client = export.connect()?;
-    client.succeed(Kind::Write, 0, 4096, &[1; 4096])?;
+    client.write(0, &[1; 4096])?;
     ceph(rig)?.rbd(&["snap", "create", "base@one"]).run()?;
-    client.succeed(Kind::Write, 0, 4096, &[2; 4096])?;
+    client.write(0, &[2; 4096])?;
     let said = Export::refused(rig.dir(), &rig.gateway_socket(), "rbd:rbd/base@one")?;
     ensure!(said.contains("add --read-only"), "{said}");
     let old = rig.export("rbd:rbd/base@one", true)?;
     let mut reader = old.connect()?;
-    ensure!(reader.succeed(Kind::Read, 0, 4096, &[])? == [1; 4096], "the old content");
+    ensure!(reader.read(0, 4096)? == [1; 4096], "the old content");
     rig.upgrade(None)?;
-    ensure!(reader.succeed(Kind::Read, 0, 4096, &[])? == [1; 4096], "also after an upgrade");
-    ensure!(client.succeed(Kind::Read, 0, 4096, &[])? == [2; 4096], "the new content");
+    ensure!(reader.read(0, 4096)? == [1; 4096], "also after an upgrade");
+    ensure!(client.read(0, 4096)? == [2; 4096], "the new content");
     Ok(())
 }
 
@@ -307,16 +293,13 @@ fn snapshots(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
 /// is back.
 fn ceph_is_away(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     let export = rig.serve("away", EXPORT_BYTES)?;
-    let load = Workload::start(&export.socket, &export.volume, History::new(BLOCKS), 1);
+    let load = Workload::start(&export, 1);
     load.wait_for_progress(PROGRESS)?;
     ceph(rig)?.server(1).stop()?;
     ceph(rig)?.server(0).stop()?;
     rig.gateway_mut().restart()?;
-    wait_until("the gateway to say so", RECOVERY_LIMIT, || {
-        Ok(rig.gateway().log()?.contains("Ceph does not answer").then_some(()))
-    })?;
+    rig.gateway().wait_for_log("Ceph does not answer", RECOVERY_LIMIT)?;
     ceph(rig)?.server(0).cont()?;
     ceph(rig)?.server(1).cont()?;
-    load.wait_for_progress(PROGRESS)?;
-    load.finish().map(drop)
+    load.finish_after(PROGRESS)
 }

@@ -5,6 +5,7 @@ mod testbed;
 use anyhow::Context;
 use spline_fault::guest::GuestLoad;
 use spline_fault::history::History;
+use spline_fault::retry;
 use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT};
 use spline_harness::{rounds, wait_until};
 use testbed::{Access, Testbed};
@@ -65,9 +66,7 @@ fn a_busy_guest_loses_no_write_though_gateways_are_replaced() -> anyhow::Result<
             guest.wait_for_progress(100)?;
             guest.threaten();
             from.host.restart()?;
-            wait_until("the takeover", RECOVERY_LIMIT, || {
-                to.host.spline(&["export", "take-over", &to.volume]).map(Some)
-            })?;
+            retry("the takeover", || to.host.spline(&["export", "take-over", &to.volume]))?;
             guest = GuestLoad::start(&destination.socket, guest.end_of_ownership()?, round as u64);
             guest.wait_for_progress(100)?;
             std::mem::replace(&mut source, destination).nebd.terminate(RECOVERY_LIMIT)?;
@@ -108,7 +107,7 @@ fn the_destination_waits_for_a_borrower_that_no_gateway_knows() -> anyhow::Resul
         testbed.wait_for_record("state yielding")?;
         a.host.restart()?;
         a.host.upgrade()?;
-        b.wait_for_log("the source has not confirmed")?;
+        b.host.gateway.wait_for_log("the source has not confirmed", RECOVERY_LIMIT)?;
         testbed.wait_for_record("state yielding")?;
         source.export.nebd.cont()
     })?;

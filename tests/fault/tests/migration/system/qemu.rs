@@ -11,12 +11,10 @@ use anyhow::{Context, ensure};
 use host::{Exports, IsolatedHost};
 use load::{DISK_BYTES, DISKS, SCRIPT};
 use round::{Moment, Round, Side};
-use spline_fault::block;
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually};
 use spline_harness::migrating_guest::{Disk, Qemu};
-use spline_harness::nbd::Kind;
 use spline_harness::network::Namespace;
-use spline_harness::{Cluster, Export, Host, guest, rounds, wait_until};
+use spline_harness::{Cluster, Export, Host, guest, rounds};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -115,10 +113,10 @@ impl Fixture {
         next.resume()?;
         // An emulated guest needs a while for its first write. A fault before it would be the same
         // as one at the switchover.
-        wait_until("the first takeover", RECOVERY_LIMIT, || {
+        eventually("the first takeover", || {
             let status = self.destination.on(|host| host.spline(&["gateway", "status"]))?;
             let sessions = status["sessions"].as_array().context("sessions")?;
-            Ok(sessions.iter().any(|session| session["waiting"] == false).then_some(()))
+            Ok(sessions.iter().any(|session| session["waiting"] == false))
         })?;
         self.disturb(round, Moment::Resumed)?;
         Ok(Side::Destination)
@@ -153,9 +151,7 @@ impl Fixture {
         for (disk, volume) in self.volumes.iter().enumerate() {
             let export = self.destination.on(|host| host.nbd(volume, &["--migrate"]))?;
             let mut client = export.connect()?;
-            written.check(disk, |offset| {
-                client.succeed(Kind::Read, offset, block::BYTES as u32, &[])
-            })?;
+            written.check(disk, |offset| client.read(offset, block::BYTES as u32))?;
         }
         Ok(written.summary())
     }
@@ -209,10 +205,8 @@ fn a_guest_moves_there_and_back() -> anyhow::Result<()> {
         let mut played = BTreeMap::<Round, usize>::new();
         for (number, round) in plan.into_iter().enumerate() {
             fixture.play(round).with_context(|| {
-                let logs =
-                    [&fixture.source, &fixture.destination].map(|IsolatedHost { host, .. }| {
-                        format!("---- {} ----\n{}\n", host.gateway.name(), host.gateway.log_tail())
-                    });
+                let hosts = [&fixture.source, &fixture.destination];
+                let logs = hosts.map(|it| it.host.gateway.titled_log());
                 format!("round={number} kind={round:?}\n{}", logs.concat())
             })?;
             *played.entry(round).or_default() += 1;

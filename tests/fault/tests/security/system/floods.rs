@@ -5,11 +5,11 @@ use anyhow::{Context, Result, ensure};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload, verify};
+use spline_fault::retry;
+use spline_fault::workload::{Workload, verify};
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Export, Process, Tool, binaries, metrics, rounds, tempdir, tool, wait_until};
+use spline_harness::{Export, Process, Tool, binaries, metrics, rounds, tempdir, tool};
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -31,9 +31,7 @@ const SOME: u64 = 30;
 fn spline(host: &Namespace, trust: &Path, arguments: &[&str]) -> Result<Value> {
     let mut command = Command::new(binaries::find("spline")?);
     command.args(arguments).arg("--json").env("SPLINE_MDS", MDS).env("SPLINE_TRUST_DIR", trust);
-    wait_until(arguments[0], RECOVERY_LIMIT, || {
-        Ok(Some(serde_json::from_str(&host.within(|| tool::run(&mut command))?)?))
-    })
+    retry(arguments[0], || host.within(|| tool::json(&mut command)))
 }
 
 /// The open descriptors of a server, and its memory in KiB.
@@ -139,8 +137,7 @@ fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> R
     let mut gateway = start(&guests, &guests_keys, "gateway", config)?;
     spline(&storage, &storage_keys, &["volume", "create", VOLUME, "1G"])?;
     let export = Export::start(dir, &dir.join("gateway/link.sock"), VOLUME, false)?;
-    let load =
-        Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?);
+    let load = Workload::shallow(2, &export, rounds::seed()?);
     load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
 
     // A gateway that is restarted in the middle of a handshake hangs up by itself, which the server
@@ -163,10 +160,10 @@ fn five_thousand_idle_connections_take_little_memory_and_keep_no_host_out() -> R
         load.wait_for_progress(SOME).with_context(|| gateway.log_tail())?;
     }
     for (server, port, before) in at_start {
-        let refused = wait_until("all to be refused", RECOVERY_LIMIT, || {
+        let refused = retry("all to be refused", || {
             let refused = refusals(port)? - before;
             ensure!(refused >= CONNECTIONS as f64, "{} has refused {refused}", server.name());
-            Ok(Some(refused))
+            Ok(refused)
         })?;
         ensure!(refused == CONNECTIONS as f64, "others were refused too: {}", server.log_tail());
         ensure!(

@@ -4,6 +4,7 @@
 mod testbed;
 
 use anyhow::{Result, ensure};
+use spline_fault::eventually;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::wait_until;
 use spline_rpc::mds::{
@@ -76,9 +77,8 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
     Testbed::play(|testbed| {
         testbed.done(1, "cluster open")?;
         [2, 3].into_iter().try_for_each(|host| testbed.start(host, "mds"))?;
-        wait_until("three votes", RECOVERY_LIMIT, || {
-            Ok((testbed.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2)
-                .then_some(()))
+        eventually("three votes", || {
+            Ok(testbed.spline(1, "mds status")?.to_string().matches("\"follower\"").count() == 2)
         })?;
         let fetch = |authorities| {
             testbed.call(2, async |to| {
@@ -93,16 +93,14 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
 
         testbed.kill(1, "mds")?;
         testbed.done(2, "volume create meanwhile 1G")?;
-        wait_until("the new leader to lack the key", RECOVERY_LIMIT, || {
+        eventually("the new leader to lack the key", || {
             let said = [2, 3].map(|host| testbed.spline(host, "host add h2"));
-            Ok(format!("{said:?}").contains("lacks the authority's key").then_some(()))
+            Ok(format!("{said:?}").contains("lacks the authority's key"))
         })?;
         testbed.start(1, "mds")?;
         [2, 3].into_iter().try_for_each(|host| testbed.admit(1, host, "--role mds"))?;
         let has_key = |host| testbed.path(host, "mds/authority.key").exists();
-        wait_until("the key to be passed on", RECOVERY_LIMIT, || {
-            Ok((has_key(2) && has_key(3)).then_some(()))
-        })?;
+        eventually("the key to be passed on", || Ok(has_key(2) && has_key(3)))?;
         testbed.done(1, "cluster close")?;
         testbed.done(2, "volume create closed 1G")?;
         if !is_soak() {
@@ -119,8 +117,8 @@ fn the_key_reaches_only_servers_that_have_joined_and_any_of_them_may_lead() -> R
         testbed.admit(2, 4, "--role mds")?;
         testbed.start(1, "mds")?;
         testbed.start(4, "mds")?;
-        wait_until("the new server to get the key", RECOVERY_LIMIT, || {
-            Ok(testbed.path(4, "mds/authority.key").exists().then_some(()))
+        eventually("the new server to get the key", || {
+            Ok(testbed.path(4, "mds/authority.key").exists())
         })
     })
 }

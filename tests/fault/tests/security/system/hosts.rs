@@ -6,8 +6,9 @@ mod fixture;
 use anyhow::{Context, Result, ensure};
 use fixture::{Fixture, GUESTS, Host, VOLUME};
 use spline_fault::workload::{RECOVERY_LIMIT, verify};
+use spline_fault::{eventually, retry};
 use spline_harness::cluster::configured;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::Connection;
 use spline_harness::{Tool, wait_until};
 use spline_trust::HostDir;
 use std::fs::File;
@@ -52,7 +53,7 @@ fn is_readable(host: &Host, client: &mut Connection) -> Result<bool> {
         let heard =
             scope.spawn(|| network.within(|| Tool::new("python3").args(["-c", LISTEN]).run()));
         while !heard.is_finished() {
-            client.succeed(Kind::Write, 512 << 20, 16384, &[b'Q'; 16384])?;
+            client.write(512 << 20, &[b'Q'; 16384])?;
         }
         Ok(heard.join().expect("no panic")?.trim() == "True")
     })
@@ -72,17 +73,8 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         }
         let (export, load) = fixture.load()?;
         fixture.hosts[GUESTS].ensure_refused(&["volume", "create", "other", "1G"], "admin")?;
-        let Host { network, dir, .. } = &fixture.hosts[GUESTS];
-        fixture.hosts[GUESTS].spline(&[
-            "nbd",
-            "client",
-            "add",
-            "web",
-            "--read",
-            VOLUME,
-            "--config-dir",
-            ".",
-        ])?;
+        let host @ Host { network, dir, .. } = &fixture.hosts[GUESTS];
+        host.spline(&["nbd", "client", "add", "web", "--read", VOLUME, "--config-dir", "."])?;
         let alerts =
             network.within(|| Tool::new("python3").args(["-c", SHOW]).within(dir).run())?;
         ensure!(
@@ -90,8 +82,7 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             "an NBD client's certificate counts: {alerts}"
         );
 
-        let (keys, stolen) =
-            (fixture.hosts[GUESTS].dir.join("trust"), fixture.hosts[GUESTS].dir.join("stolen"));
+        let (keys, stolen) = (dir.join("trust"), dir.join("stolen"));
         Tool::new("cp").args(["-a"]).args([&keys, &stolen]).run()?;
         let as_thief = ["volume", "ls", "--trust-dir", stolen.to_str().context("a path")?];
         fixture.hosts[GUESTS].spline(&as_thief)?;
@@ -106,8 +97,8 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
             .authorities()
             .iter()
             .try_for_each(|authority| file.write_all(authority.pem().as_bytes()))?;
-        wait_until("the old authority to be refused", RECOVERY_LIMIT, || {
-            fixture.hosts[GUESTS].ensure_refused(&as_thief, "refuses this host").map(Some)
+        retry("the old authority to be refused", || {
+            fixture.hosts[GUESTS].ensure_refused(&as_thief, "refuses this host")
         })?;
 
         fixture.hosts.iter_mut().for_each(Host::kill);
@@ -119,22 +110,18 @@ fn a_new_cluster_is_closed_and_changes_its_keys_under_load() -> Result<()> {
         wait_until("the removed host to be refused", RECOVERY_LIMIT, || {
             Ok(fixture.hosts[GUESTS].spline(LOOK).err())
         })?;
-        wait_until("a chunkserver to refuse it too", RECOVERY_LIMIT, || {
+        eventually("a chunkserver to refuse it too", || {
             let log = |at: usize| {
                 std::fs::read_to_string(
                     fixture.hosts[at].dir.join(format!("chunkserver{}.log", at + 1)),
                 )
             };
-            Ok((log(0)? + &log(1)? + &log(2)?).contains("revoked").then_some(()))
+            Ok((log(0)? + &log(1)? + &log(2)?).contains("revoked"))
         })?;
         // Its guests wait, and go on when it has joined again.
         let invited = fixture.until_done(&["host", "add", "four"])?;
-        fixture.hosts[GUESTS].spline(&[
-            "join",
-            "--again",
-            fixture::FIRST_MDS,
-            invited[0]["token"].as_str().context("no token")?,
-        ])?;
+        let token = invited[0]["token"].as_str().context("no token")?;
+        fixture.hosts[GUESTS].spline(&["join", "--again", fixture::FIRST_MDS, token])?;
         load.wait_for_progress(SOME)?;
         verify(&export.socket, VOLUME, &mut load.finish()?)
     })
@@ -151,9 +138,7 @@ fn a_chunkserver_of_another_host_may_not_report_loopback() -> Result<()> {
             format!("data_dir = {disk:?}\ntrust_dir = {trust:?}\nlisten = '127.0.0.1:6800'\n");
         let mut server = configured(dir, "chunkserver", "spline-chunkserver", &config)?;
         network.within(|| server.start())?;
-        wait_until("the remedy in its log", RECOVERY_LIMIT, || {
-            Ok(server.log()?.contains("set advertise").then_some(()))
-        })
+        server.wait_for_log("set advertise", RECOVERY_LIMIT)
     })
 }
 
@@ -183,8 +168,8 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             );
         }
         let mut client = export.connect()?;
-        wait_until("plain text on the network", RECOVERY_LIMIT, || {
-            Ok(is_readable(&fixture.hosts[GUESTS], &mut client)?.then_some(()))
+        eventually("plain text on the network", || {
+            is_readable(&fixture.hosts[GUESTS], &mut client)
         })?;
 
         for lasting in
@@ -203,15 +188,15 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
                 .iter()
                 .find(|host| invitation["addresses"][0] == host.address)
                 .context("an unknown address")?;
-            wait_until("the refusal to name the host", RECOVERY_LIMIT, || {
-                fixture.hosts[0].ensure_refused(&["cluster", "close"], &host.address).map(Some)
+            retry("the refusal to name the host", || {
+                fixture.hosts[0].ensure_refused(&["cluster", "close"], &host.address)
             })?;
             host.join(invitation)?;
             load.wait_for_progress(SOME)?;
         }
         // On a slow machine, a server may confirm it only after the command's time.
-        wait_until("all servers to confirm the close", RECOVERY_LIMIT, || {
-            Ok(fixture.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null().then_some(()))
+        eventually("all servers to confirm the close", || {
+            Ok(fixture.until_done(&["cluster", "close"])?["unconfirmed"][0].is_null())
         })?;
         let (host, empty) = (&fixture.hosts[GUESTS], tempfile::tempdir()?);
         ensure!(
@@ -219,12 +204,10 @@ fn an_open_cluster_is_closed_under_load() -> Result<()> {
             "data is readable on the network of a closed cluster"
         );
         let without_key = ["volume", "ls", "--trust-dir", empty.path().to_str().context("a path")?];
-        wait_until("plain text to be refused", RECOVERY_LIMIT, || {
-            host.ensure_refused(&without_key, "join").map(Some)
-        })?;
+        retry("plain text to be refused", || host.ensure_refused(&without_key, "join"))?;
 
         fixture.until_done(&["cluster", "open", "--for", "1h"])?;
-        wait_until("the way back", RECOVERY_LIMIT, || host.spline(&without_key).map(Some))?;
+        retry("the way back", || host.spline(&without_key))?;
         load.wait_for_progress(SOME)?;
         verify(&export.socket, VOLUME, &mut load.finish()?)
     })

@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use spline_fault::operator::{insist, list};
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::retry;
 use spline_harness::network::Namespace;
-use spline_harness::{Cluster, Host, Mount, nbd, tool, wait_until};
+use spline_harness::{Cluster, Host, Mount, ensure_error, tool};
 use std::fs;
 
 const BLOCK: [u8; 4096] = [7; 4096];
@@ -20,12 +20,6 @@ struct Node<'a> {
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
-}
-
-fn refused(outcome: Result<Value>, why: &str) -> Result<()> {
-    let said = format!("{:#}", outcome.err().with_context(|| format!("not refused: {why}"))?);
-    ensure!(said.contains(why), "lacks {why:?}: {said}");
-    Ok(())
 }
 
 impl Node<'_> {
@@ -77,13 +71,19 @@ fn a_tenant_uses_every_feature_from_its_own_host() -> Result<()> {
         mounts(&node)?;
 
         admin("volume set acme/web iops=500 protected=true")?;
-        refused(node.spline("volume set acme/web iops=501"), "an admin has limited")?;
-        refused(node.spline("volume set acme/web protected=false"), "an admin has protected")?;
+        ensure_error(node.spline("volume set acme/web iops=501"), "an admin has limited")?;
+        ensure_error(node.spline("volume set acme/web protected=false"), "an admin has protected")?;
         node.spline("volume set acme/web iops=400")?;
-        refused(cluster.spline(&words("host add acme-1 --role worker")), "belongs to a tenant")?;
-        refused(cluster.spline(&words("volume rename acme/web web")), "never change their tenant")?;
-        refused(cluster.spline(&words("cluster open")), "acme")?;
-        refused(cluster.spline(&words("tenant rm acme")), "in use")
+        ensure_error(
+            cluster.spline(&words("host add acme-1 --role worker")),
+            "belongs to a tenant",
+        )?;
+        ensure_error(
+            cluster.spline(&words("volume rename acme/web web")),
+            "never change their tenant",
+        )?;
+        ensure_error(cluster.spline(&words("cluster open")), "acme")?;
+        ensure_error(cluster.spline(&words("tenant rm acme")), "in use")
     })
 }
 
@@ -110,7 +110,7 @@ fn join<'a>(cluster: &'a Cluster, network: &'a Namespace) -> Result<Node<'a>> {
 }
 
 fn sees_only_its_own(node: &Node<'_>) -> Result<()> {
-    refused(node.run("", "volume create acme/a 1M"), "SPLINE_TOKEN")?;
+    ensure_error(node.run("", "volume create acme/a 1M"), "SPLINE_TOKEN")?;
     node.spline("volume create acme/a 1M")?;
     let volumes = node.run("", "volume ls")?;
     ensure!(matches!(list(&volumes), [only] if only["key"] == "acme"), "{volumes}");
@@ -120,8 +120,8 @@ fn sees_only_its_own(node: &Node<'_>) -> Result<()> {
         list(&own["tenants"]).len() == 1 && own["public_images"][0] == "public/base@1",
         "{own}"
     );
-    refused(node.spline("volume create acme/large 10G"), "the quota of acme/")?;
-    refused(node.spline("volume info other"), "acme/")
+    ensure_error(node.spline("volume create acme/large 10G"), "the quota of acme/")?;
+    ensure_error(node.spline("volume info other"), "acme/")
 }
 
 fn copies_data(node: &Node<'_>) -> Result<()> {
@@ -142,10 +142,10 @@ fn copies_data(node: &Node<'_>) -> Result<()> {
 fn moves_an_open_volume(node: &Node<'_>) -> Result<()> {
     let export = node.network.within(|| node.host.nbd("acme/a", &[]))?;
     let mut disk = export.connect()?;
-    disk.succeed(nbd::Kind::Write, 0, BLOCK.len() as u32, &BLOCK)?;
+    disk.write(0, &BLOCK)?;
 
     node.spline("volume move acme/a --pool cold")?;
-    ensure!(disk.succeed(nbd::Kind::Read, 0, BLOCK.len() as u32, &[])? == BLOCK);
+    ensure!(disk.read(0, BLOCK.len() as u32)? == BLOCK);
     ensure!(node.spline("volume info acme/a")?["pool"] == "cold");
     Ok(())
 }
@@ -153,10 +153,8 @@ fn moves_an_open_volume(node: &Node<'_>) -> Result<()> {
 fn mounts(node: &Node<'_>) -> Result<()> {
     node.spline("fs create acme/files 1G")?;
     let trust = format!("trust_dir={}", node.host.dir.join("trust").display());
-    let mount = wait_until("a mount", RECOVERY_LIMIT, || {
-        node.network
-            .within(|| Mount::new(node.cluster, "acme/files", "acme-1", &[&trust]))
-            .map(Some)
+    let mount = retry("a mount", || {
+        node.network.within(|| Mount::new(node.cluster, "acme/files", "acme-1", &[&trust]))
     })?;
 
     let data = BLOCK.repeat(1024);

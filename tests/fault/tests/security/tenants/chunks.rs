@@ -3,10 +3,9 @@
 use super::{Fixture, OWN};
 use crate::caller::{Server, beat, ping, trust_in};
 use anyhow::{Context, Result, ensure};
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::retry;
 use spline_foreign::Target;
 use spline_foreign::chunks::{is_refusal, may_be_served, request};
-use spline_harness::wait_until;
 use spline_trust::{Role, Trust};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
@@ -77,9 +76,7 @@ pub(super) fn walk(fixture: &Fixture, targets: &[Target]) -> Result<()> {
         ),
         command(public.id, ChunkOp::Read, snapshot(public.era)),
     ] {
-        wait_until("a request that is allowed", RECOVERY_LIMIT, || {
-            Ok(Some(ask(leader, trust, &allowed)??))
-        })?;
+        retry("a request that is allowed", || Ok(ask(leader, trust, &allowed)??))?;
     }
 
     // File servers trust what they read, so the chunks of its own file system are closed too.
@@ -104,7 +101,7 @@ pub(super) fn walk_worker(fixture: &Fixture, worker: Server) -> Result<()> {
     let (owner, read) = (trust_in(fixture.keys.dir("hidden-node"))?, snapshot(layer.era));
     let read =
         ChunkCommand { copyset: CopysetId::WORKERS, ..command(layer.id, ChunkOp::Read, read) };
-    wait_until("its tenant to read it", RECOVERY_LIMIT, || Ok(Some(ask(worker, &owner, &read)??)))?;
+    retry("its tenant to read it", || Ok(ask(worker, &owner, &read)??))?;
 
     is_refused_everything(worker, &fixture.intruder, &[layer])
 }
@@ -115,8 +112,6 @@ pub(super) fn walk_without_metadata(fixture: &mut Fixture, targets: &[Target]) -
     fixture.cluster.mds.kill9()?;
     fixture.cluster.chunkservers[1].restart()?;
 
-    wait_until("the chunkserver", RECOVERY_LIMIT, || {
-        server.ask(&fixture.intruder, 0, ping()).map(Some)
-    })?;
+    retry("the chunkserver", || server.ask(&fixture.intruder, 0, ping()))?;
     is_refused_everything(server, &fixture.intruder, targets)
 }

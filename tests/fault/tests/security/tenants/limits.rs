@@ -8,12 +8,13 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
+use spline_fault::eventually;
 use spline_fault::operator::wait_for_warning;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_foreign::INTRUDER;
 use spline_foreign::calls::{Sender, send};
 use spline_foreign::chunks::request;
-use spline_harness::{Process, wait_until};
+use spline_harness::Process;
 use spline_rpc::channel;
 use spline_trust::{Role, Trust};
 use spline_types::{ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, Fault, View};
@@ -51,9 +52,9 @@ fn a_tenant_uses_up_only_its_own_ids_and_space() -> Result<()> {
         let guest = fixture.start_guest(&fixture.host, DISK)?;
         let own = fixture.target(OWN)?.id;
         let outcome = |command: ChunkCommand, due: Result<(), Fault>| {
-            wait_until(&format!("{command:?} to give {due:?}"), RECOVERY_LIMIT, || {
+            eventually(&format!("{command:?} to give {due:?}"), || {
                 let leader = fixture.chunkserver(fixture.leader()?)?;
-                Ok((ask(leader, &fixture.intruder, &command)? == due).then_some(()))
+                Ok(ask(leader, &fixture.intruder, &command)? == due)
             })
         };
 
@@ -67,10 +68,10 @@ fn a_tenant_uses_up_only_its_own_ids_and_space() -> Result<()> {
         outcome(write(own, 0), Ok(()))?;
         guest.goes_on()?;
 
-        wait_until("the garbage to be deleted", RECOVERY_LIMIT, || {
+        eventually("the garbage to be deleted", || {
             fixture.spline("tenant gc intruder")?;
             let tenant = fixture.tenant(INTRUDER)?;
-            Ok((tenant["garbage_bytes"] == 0 && tenant["full"] == false).then_some(()))
+            Ok(tenant["garbage_bytes"] == 0 && tenant["full"] == false)
         })?;
         outcome(write(own, 1), Ok(()))?;
         fixture.spline("volume create intruder/next 1M")?;

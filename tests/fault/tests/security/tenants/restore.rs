@@ -4,10 +4,10 @@
 use super::chunks::{ask, command};
 use super::{Fixture, OWN};
 use anyhow::{Result, ensure};
+use spline_fault::eventually;
 use spline_fault::operator::{ensure_refused, restore_metadata, wait_for_warning};
-use spline_fault::workload::RECOVERY_LIMIT;
 use spline_foreign::chunks::{is_refusal, request};
-use spline_harness::{Host, wait_until};
+use spline_harness::Host;
 use spline_types::{ChunkOp, Epoch, View, VolumeId};
 
 /// Ids with this number would use the counter up.
@@ -34,9 +34,7 @@ fn a_tenant_that_the_backup_lacks_keeps_its_volumes_and_its_number() -> Result<(
 
         restore_metadata(&mut fixture.cluster, &backup)?;
         guest.goes_on()?;
-        wait_until("the volume's name", RECOVERY_LIMIT, || {
-            Ok((fixture.target("late/disk")?.id == late.id).then_some(()))
-        })?;
+        eventually("the volume's name", || Ok(fixture.target("late/disk")?.id == late.id))?;
         let read = request(&command(late.id, ChunkOp::Read, View::PLAIN));
         ensure!(is_refusal(&leader.ask(&fixture.intruder, 0, read)?));
 

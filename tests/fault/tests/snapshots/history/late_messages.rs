@@ -2,12 +2,12 @@
 //! and the list of living snapshots that arrives after a newer cut (`snapshot_never_changes`).
 
 use anyhow::{Context, ensure};
-use spline_fault::block;
 use spline_fault::operator::insist;
 use spline_fault::volume_io::{close, content};
 use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{block, eventually};
 use spline_harness::nbd::Kind;
-use spline_harness::{Cluster, Export, Shape, wait_until};
+use spline_harness::{Cluster, Export, Shape};
 use std::path::Path;
 
 /// Makes a volume for that, because any newer write would shut the late one out too. `other` is the
@@ -17,7 +17,7 @@ pub(super) fn stays_out(cluster: &Cluster, other: &Path, volume: &str) -> anyhow
     insist(cluster, &["volume", "create", volume, "1M"])?;
     let (export, snapshot) = (cluster.export(volume, false)?, format!("{volume}@cut"));
     let (mut client, late) = (export.connect()?, block::fill(0, rand::random()));
-    client.succeed(Kind::Write, 0, BYTES, &block::fill(0, 1))?;
+    client.write(0, &block::fill(0, 1))?;
     let (mut sender, mut receiver) = client.split()?;
     cluster.hold().arm(&late[..16]);
     sender.send(Kind::Write, 0, 0, BYTES, &late)?;
@@ -25,7 +25,7 @@ pub(super) fn stays_out(cluster: &Cluster, other: &Path, volume: &str) -> anyhow
 
     insist(cluster, &["snapshot", "create", &snapshot])?;
     let shown = Export::start(cluster.dir(), other, &snapshot, true)?;
-    let read = |export: &Export| export.connect()?.succeed(Kind::Read, 0, BYTES, &[]);
+    let read = |export: &Export| export.connect()?.read(0, BYTES);
     let first = read(&shown)?;
     cluster.hold().release();
     ensure!(
@@ -58,7 +58,7 @@ fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
             .upgraded()?;
     let export = cluster.serve("disk", "1M")?;
     let mut client = export.connect()?;
-    let mut write = |byte| client.succeed(Kind::Write, 0, BYTES as u32, &[byte; BYTES]);
+    let mut write = |byte| client.write(0, &[byte; BYTES]);
     let dropped = || cluster.metric_of_all("spline_chunkserver_maps_dropped_total");
 
     let rounds =
@@ -73,9 +73,7 @@ fn a_late_list_does_not_end_a_newer_snapshot() -> anyhow::Result<()> {
         insist(&cluster, &["snapshot", "rm", old, "--yes"])?;
         insist(&cluster, &["snapshot", "create", new])?;
         write(0)?;
-        wait_until("three replicas to drop a map", RECOVERY_LIMIT, || {
-            Ok((dropped() >= f64::from(3 * round)).then_some(()))
-        })?;
+        eventually("three replicas to drop a map", || Ok(dropped() >= f64::from(3 * round)))?;
     }
 
     for (round, _, new) in &rounds {

@@ -148,10 +148,7 @@ impl Fixture {
             self.spline(&["snapshot", "ls", &disk.export.volume])?;
         }
         wait_calmly("the recovery", RECOVERY_LIMIT, || {
-            // Its exit status is not 0 during a recovery.
-            let status: Value = serde_json::from_slice(
-                &self.cluster.command(&["cluster", "status"])?.output()?.stdout,
-            )?;
+            let status = self.cluster.status_json()?;
             let warnings = &status["warnings"];
             ensure!(
                 list(warnings).iter().all(|warning| warning["kind"] != "recovering"),

@@ -4,6 +4,7 @@ use super::{Disk, Fixture, Origin, ROTTING, STORE, SavedContent, late_messages};
 use anyhow::Context;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+use spline_fault::backup_fixture::id_of;
 use spline_fault::block;
 use spline_fault::disk::{check_sound_except, rot};
 use spline_fault::failover::{replace_disk, wait_until_refilled};
@@ -271,10 +272,7 @@ impl Fixture {
     }
 
     fn back_up(&mut self, snapshot: SavedContent) -> anyhow::Result<()> {
-        let name = self.spline(&["backup", "create", &snapshot.name, "--to", STORE])?["id"]
-            .as_str()
-            .context("an id")?
-            .to_owned();
+        let name = id_of(&self.spline(&["backup", "create", &snapshot.name, "--to", STORE])?)?;
         self.backups.retain(|kept| kept.name != name);
         self.backups.push(SavedContent { name, ..snapshot });
         while self.backups.len() > BACKUPS_MAX {

@@ -5,7 +5,7 @@ use spline_fault::file_client::{FileClient, new_inode};
 use spline_fault::operator::{restore_metadata, wait_for_warning};
 use spline_fileclient::Call;
 use spline_files::{FileType, Ino};
-use spline_harness::{metrics, ports, wait_calmly};
+use spline_harness::{ensure_contains, metrics, ports, wait_calmly};
 
 const DB: &str = VOLUMES[0];
 const SMALL_DISK: &str = "capacity = \"256M\"\n";
@@ -13,8 +13,7 @@ const SMALL_DISK: &str = "capacity = \"256M\"\n";
 impl Site {
     fn warns(&self, kind: &str, text: &str) -> Result<()> {
         wait_calmly(text, LIMIT, || {
-            let warning = wait_for_warning(&self.cluster, kind)?.to_string();
-            ensure!(warning.contains(text), "{warning}");
+            ensure_contains(&wait_for_warning(&self.cluster, kind)?.to_string(), text)?;
             Ok(Some(()))
         })
     }

@@ -4,11 +4,10 @@ use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
-use spline_fault::volume_io;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::Kind;
+use spline_fault::{eventually, retry, volume_io};
 use spline_harness::s3::{BUCKET, Fault, Proxy, SECRET_KEY, Server, keys};
-use spline_harness::{Cluster, Process, rounds, seed, wait_calmly, wait_until};
+use spline_harness::{Cluster, Process, ensure_error, rounds, seed, wait_calmly, wait_until};
 use std::collections::BTreeMap;
 
 const EIGHTH: usize = 2 << 20;
@@ -44,7 +43,7 @@ impl Fixture {
             backups: BTreeMap::new(),
         };
         let worker = fixture.worker(1)?;
-        wait_until("the store to be added", RECOVERY_LIMIT, || fixture.add_store("s3a").map(Some))?;
+        retry("the store to be added", || fixture.add_store("s3a"))?;
         fixture.proxy.begin_faults(fixture.dice.random());
         Ok((fixture, worker))
     }
@@ -86,12 +85,7 @@ impl Fixture {
                 let offset = eighth * EIGHTH + self.dice.random_range(0..256) * 4096;
                 let data = &mut window[offset..][..128 << 10];
                 self.dice.fill(data);
-                client.succeed(
-                    Kind::Write,
-                    ((segment << 30) + offset) as u64,
-                    data.len() as u32,
-                    data,
-                )?;
+                client.write(((segment << 30) + offset) as u64, data)?;
             }
         }
         client.close()?;
@@ -136,7 +130,7 @@ impl Fixture {
             let export = self.cluster.export(&volume, true)?;
             let mut client = export.connect()?;
             for (segment, window) in (0..).zip(content) {
-                let read = client.succeed(Kind::Read, segment << 30, WINDOW as u32, &[])?;
+                let read = client.read(segment << 30, WINDOW as u32)?;
                 ensure!(read == *window, "backup_restores: backup={id} segment={segment} {how}");
             }
             client.close()?;
@@ -174,8 +168,7 @@ impl Fixture {
                 "is full",
             ),
         ] {
-            let refusal = format!("{:#}", refusal.expect_err(words));
-            ensure!(refusal.contains(words), "{refusal}");
+            ensure_error(refusal, words)?;
         }
         Ok(())
     }
@@ -220,8 +213,7 @@ fn backups_restore_though_the_store_lies_and_their_bases_are_deleted() -> anyhow
     assert_eq!(fixture.proxy.end_faults()?, [], "faults that never happened");
     fixture.meet_lasting_faults(&base)?;
 
-    let refusal = format!("{:#}", fixture.add_store("mistyped").expect_err("the secret is wrong"));
-    ensure!(refusal.contains("check the keys"), "{refusal}");
+    ensure_error(fixture.add_store("mistyped"), "check the keys")?;
     fixture.delete_all()
 }
 
@@ -240,9 +232,7 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
     let (large, large_task) = fixture.begin("large")?;
     let data = fixture.proxy.held()?;
     let lists = format!("/s/{large}/");
-    wait_until("the first list", RECOVERY_LIMIT, || {
-        Ok((fixture.proxy.objects(&lists) == 1).then_some(()))
-    })?;
+    eventually("the first list", || Ok(fixture.proxy.objects(&lists) == 1))?;
     let mut suspended = fixture.worker(1)?;
     fixture.proxy.hold("PUT", "/b/");
     let (small, small_task) = fixture.begin("small")?;
@@ -264,9 +254,7 @@ fn backups_restore_after_one_worker_is_killed_and_one_suspended() -> anyhow::Res
     drop((data, manifest));
     suspended.cont()?;
     let manifests = format!("/b/{small}");
-    wait_until("the late manifest", RECOVERY_LIMIT, || {
-        Ok((fixture.proxy.objects(&manifests) == 2).then_some(()))
-    })?;
+    eventually("the late manifest", || Ok(fixture.proxy.objects(&manifests) == 2))?;
     fixture.change("small", &[2])?;
     let (_, task) = fixture.begin("small")?;
     ensure!(fixture.wait(task)?["outcome"]["base"] == *small);

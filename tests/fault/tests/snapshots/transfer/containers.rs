@@ -3,6 +3,7 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::shell::Shell;
+use spline_harness::ensure_contains;
 
 /// Runs a line that must be refused. Returns the command that it recommends.
 fn recommended(sh: &Shell, line: &str, status: u8) -> anyhow::Result<String> {
@@ -56,8 +57,7 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
     sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
     sh.refuses("volume load page.img page", 1, "web page")?;
     let said = sh.script("spline nbd export \"file:$PWD/c4.raw\" 2>&1 || true")?;
-    ensure!(said.contains("warning: this file looks like a qcow2 image"), "{said}");
-    Ok(())
+    ensure_contains(&said, "warning: this file looks like a qcow2 image")
 }
 
 pub(super) fn saves(sh: &Shell) -> anyhow::Result<()> {

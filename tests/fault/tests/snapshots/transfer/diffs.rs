@@ -7,10 +7,9 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use spline_fault::shell::{Shell, ensure_refusal};
-use spline_fault::volume_io;
-use spline_fault::workload::RECOVERY_LIMIT;
+use spline_fault::{retry, volume_io};
 use spline_harness::nbd::Kind;
-use spline_harness::{Ceph, rounds, seed, wait_until};
+use spline_harness::{Ceph, rounds, seed};
 use std::ops::Range;
 
 const MIB: usize = 1 << 20;
@@ -132,7 +131,7 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
             quarters * 340_000
         );
         sh.until("volume info vm1", |volume| !volume["session"].is_null())?;
-        wait_until("a part to be written", RECOVERY_LIMIT, || sh.script(&arrived).map(Some))?;
+        retry("a part to be written", || sh.script(&arrived))?;
         if signal == Signal::INT {
             sh.refuses("volume load diff vm1", 5, "by=load:")?;
         }

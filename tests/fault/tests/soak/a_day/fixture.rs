@@ -50,14 +50,8 @@ impl Fixture {
         })?;
         insist(&cluster, &["cluster", "upgrade"])?;
         // With a limit, or this client would take both processors.
-        cluster.spline(&[
-            "volume",
-            "create",
-            LARGE,
-            &large_load::USED_BYTES.to_string(),
-            "--limit",
-            "iops=40",
-        ])?;
+        cluster
+            .run(&format!("volume create {LARGE} {} --limit iops=40", large_load::USED_BYTES))?;
         let export = cluster.export(LARGE, false)?;
 
         let disks = (0..3).map(|at| Ok(Disk { at, id: cluster.chunkserver_id(at)?, zone: at + 1 }));

@@ -3,7 +3,6 @@
 use super::fixture::Fixture;
 use anyhow::{Context, bail};
 use rand::seq::IndexedRandom;
-use serde_json::Value;
 use spline_fault::operator::{forget, insist, list, stop, wait_for_replicas};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Process, tool, wait_calmly};
@@ -106,10 +105,7 @@ impl Fixture {
 
     fn wait_until_recovered(&mut self) -> anyhow::Result<()> {
         wait_calmly("the restored server to know everything", RECOVERY_LIMIT, || {
-            // Its exit status is not 0 during a recovery.
-            let status: Value = serde_json::from_slice(
-                &self.cluster.command(&["cluster", "status"])?.output()?.stdout,
-            )?;
+            let status = self.cluster.status_json()?;
             let Some(warning) =
                 list(&status["warnings"]).iter().find(|warning| warning["kind"] == "recovering")
             else {

@@ -7,9 +7,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
+use spline_fault::backup_fixture::id_of;
 use spline_fault::grey::{Fault, Testbed, TestbedPlan, VOLUME};
+use spline_fault::operator::list;
+use spline_fault::retry;
 use spline_fault::workload::{self, EXPORT_BYTES, RECOVERY_LIMIT};
-use spline_harness::nbd::Kind;
 use spline_harness::{Export, Tool, rounds, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -103,7 +105,7 @@ fn new_parts_of_a_volume_are_written_whatever_ails_the_leading_metadata_server()
             testbed.begin(sick, fault)?;
             let begun = Instant::now();
             for segment in 1..8 {
-                client.succeed(Kind::Write, segment << 30, 4096, &[7; 4096])?;
+                client.write(segment << 30, &[7; 4096])?;
             }
             eprintln!("{fault}: seven allocations took {:.1?}", begun.elapsed());
             load.wait_for_progress(SOME)?;
@@ -148,18 +150,12 @@ fn a_restored_volume_is_read_whatever_ails_one_of_two_workers() -> Result<()> {
         let workers = [testbed.add("worker", "")?, testbed.add("worker", "")?];
         let store = testbed.dir().join("store");
         std::fs::create_dir(&store)?;
-        wait_until("a worker", RECOVERY_LIMIT, || {
-            testbed.spline(&["backup", "store", "add", "local", &store.to_string_lossy()]).map(Some)
+        retry("a worker", || {
+            testbed.spline(&["backup", "store", "add", "local", &store.to_string_lossy()])
         })?;
         let mut history = testbed.load(DEPTH)?.finish()?;
         let backup = testbed.spline(&["backup", "create", VOLUME])?;
-        testbed.spline(&[
-            "backup",
-            "restore",
-            backup["id"].as_str().context("no id")?,
-            "lazy",
-            "--lazy",
-        ])?;
+        testbed.spline(&["backup", "restore", &id_of(&backup)?, "lazy", "--lazy"])?;
         let export =
             Export::start(testbed.dir(), &testbed.dir().join("gateway.sock"), "lazy", false)?;
 
@@ -185,12 +181,7 @@ fn leaders_if_healthy(testbed: &Testbed) -> Result<Vec<Value>> {
     let is_healthy =
         |at| matches!(testbed.row(&status, at)["health"].as_str(), None | Some("ok" | ""));
     ensure!(testbed.chunkservers().all(is_healthy), "a false alarm: {status}");
-    Ok(status["copysets"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|copyset| copyset["leader"].clone())
-        .collect())
+    Ok(list(&status["copysets"]).iter().map(|copyset| copyset["leader"].clone()).collect())
 }
 
 #[test]
@@ -241,9 +232,7 @@ fn full_load_with_a_scrub_a_rebuild_and_busy_processors_demotes_nobody() -> Resu
                 while !fio.is_finished() {
                     if begun.elapsed() > time / 4 && testbed.nodes[lost].process.is_running()? {
                         testbed.nodes[lost].process.kill9()?;
-                        wait_until("its removal", RECOVERY_LIMIT, || {
-                            testbed.spline(&["cluster", "rm", &id, "--lost"]).map(Some)
-                        })?;
+                        retry("its removal", || testbed.spline(&["cluster", "rm", &id, "--lost"]))?;
                     }
                     testbed.spline(&["cluster", "scrub", "--no-wait"])?;
                     load.wait_for_progress(10 * SOME)?;

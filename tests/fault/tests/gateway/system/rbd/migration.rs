@@ -4,12 +4,11 @@
 use super::{Case, FEW, ceph};
 use anyhow::{Context, ensure};
 use spline_fault::history::History;
+use spline_fault::retry;
 use spline_fault::workload::{BLOCKS, EXPORT_BYTES, RECOVERY_LIMIT, Workload, verify};
 use spline_harness::nbd::errno::ESHUTDOWN;
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{
-    Export, Host, Process, Rig, Stalls, Tool, binaries, metrics, ports, rounds, wait_until,
-};
+use spline_harness::{Export, Host, Process, Rig, Stalls, Tool, binaries, metrics, ports, rounds};
 use std::path::Path;
 use std::time::Instant;
 
@@ -44,11 +43,11 @@ fn host(rig: &mut Rig, name: &str, more: &str) -> anyhow::Result<Host> {
 }
 
 fn write(export: &Export, byte: u8) -> anyhow::Result<()> {
-    export.connect()?.succeed(Kind::Write, SPARE, 4096, &[byte; 4096]).map(drop)
+    export.connect()?.write(SPARE, &[byte; 4096])
 }
 
 fn reads(export: &Export, byte: u8) -> anyhow::Result<()> {
-    let found = export.connect()?.succeed(Kind::Read, SPARE, 4096, &[])?;
+    let found = export.connect()?.read(SPARE, 4096)?;
     ensure!(found == [byte; 4096], "wrong content: found={} written={byte}", found[0]);
     Ok(())
 }
@@ -217,7 +216,7 @@ fn faults_during_a_takeover(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()>
             let _ = guest.load.wait_for_progress(8 * round);
             let host = if at_source { &mut guest.source } else { &mut guest.destination };
             // An upgrade that meets a takeover may be refused.
-            wait_until(&case, RECOVERY_LIMIT, || fault(host).map(Some))?;
+            retry(&case, || fault(host))?;
             let reply = receiver.reply().with_context(|| guest.destination.gateway.log_tail())?;
             ensure!(
                 reply.is_some_and(|reply| reply.errno == 0),
@@ -279,9 +278,7 @@ fn dies_while_it_asks(rig: &mut Rig, _: &mut Stalls) -> anyhow::Result<()> {
     guest.source.gateway.kill9()?;
     let (mut sender, mut receiver) = waiting.connect()?.split()?;
     sender.send(Kind::Write, 1, SPARE, 4096, &[1; 4096])?;
-    wait_until("the destination to ask", RECOVERY_LIMIT, || {
-        Ok(guest.destination.gateway.log()?.contains("asks the source").then_some(()))
-    })?;
+    guest.destination.gateway.wait_for_log("asks the source", RECOVERY_LIMIT)?;
 
     guest.destination.restart()?;
     ensure!(

@@ -2,9 +2,11 @@
 //! and locks, as on a SAN.
 
 use anyhow::{Context, ensure};
+use spline_fault::retry;
+use spline_fault::wait::join;
 use spline_fault::workload::{EXPORT_BYTES, RECOVERY_LIMIT};
 use spline_harness::nbd::{Connection, Kind};
-use spline_harness::{Export, Host, Tool, wait_until};
+use spline_harness::{Export, Host, Tool};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -95,10 +97,10 @@ impl Testbed {
     }
 
     pub(super) fn wait_for_record(&self, text: &str) -> anyhow::Result<()> {
-        wait_until(text, RECOVERY_LIMIT, || {
+        retry(text, || {
             let record = std::fs::read_to_string(self.dir.path().join("records/d"))?;
             ensure!(record.contains(text), "{record}");
-            Ok(Some(()))
+            Ok(())
         })
     }
 }
@@ -119,17 +121,11 @@ impl Side {
         );
         Ok(())
     }
-
-    pub(super) fn wait_for_log(&self, text: &str) -> anyhow::Result<()> {
-        wait_until(text, RECOVERY_LIMIT, || {
-            Ok(self.host.gateway.log()?.contains(text).then_some(()))
-        })
-    }
 }
 
 impl User {
     pub(super) fn write(&mut self, byte: u8) -> anyhow::Result<()> {
-        self.client.succeed(Kind::Write, OFFSET, LENGTH, &[byte; LENGTH as usize]).map(drop)
+        self.client.write(OFFSET, &[byte; LENGTH as usize])
     }
 
     pub(super) fn flush(&mut self) -> anyhow::Result<()> {
@@ -137,14 +133,14 @@ impl User {
     }
 
     pub(super) fn reads(&mut self, byte: u8) -> anyhow::Result<()> {
-        let data = self.client.succeed(Kind::Read, OFFSET, LENGTH, &[])?;
+        let data = self.client.read(OFFSET, LENGTH)?;
         ensure!(data == [byte; LENGTH as usize], "wanted={byte} first={}", data[0]);
         Ok(())
     }
 
     /// Takes over, by a write to another page.
     pub(super) fn take(&mut self) -> anyhow::Result<()> {
-        self.client.succeed(Kind::Write, 65_536, 512, &[1; 512]).map(drop)
+        self.client.write(65_536, &[1; 512])
     }
 
     /// Does something while the takeover is under way.
@@ -153,11 +149,9 @@ impl User {
         meanwhile: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         let mut client = self.export.connect()?;
-        let write = std::thread::spawn(move || client.succeed(Kind::Write, 65_536, 512, &[1; 512]));
+        let write = std::thread::spawn(move || client.write(65_536, &[1; 512]));
         meanwhile()?;
-        wait_until("the takeover", RECOVERY_LIMIT, || Ok(write.is_finished().then_some(())))
-            .with_context(|| self.export.nebd.log_tail())?;
-        write.join().map_err(|_| anyhow::anyhow!("panicked"))??;
+        join("the takeover", write).with_context(|| self.export.nebd.log_tail())?;
         self.export.nebd.assert_running()?;
         Ok(self)
     }

@@ -42,7 +42,7 @@ impl Exports {
     ) -> anyhow::Result<Self> {
         let nbd = host.nbd(&volumes[0], flags)?;
         let mut bystander = nbd.connect()?;
-        bystander.succeed(Kind::Read, UNUSED, block::BYTES as u32, &[])?;
+        bystander.read(UNUSED, block::BYTES as u32)?;
         Ok(Self {
             nbd,
             bystander,

@@ -27,8 +27,7 @@ pub(super) fn program(dir: &Path) -> anyhow::Result<Disk> {
 
 /// Waits until the guest has checked each of its stamped blocks, and written it again.
 pub(super) fn goes_on(qemu: &mut Qemu) -> anyhow::Result<()> {
-    qemu.guest.tell("progress")?;
-    qemu.guest.wait_for("progressed").map(drop)
+    qemu.guest.ask("progress", "progressed").map(drop)
 }
 
 /// What a guest has left on its disks.

@@ -3,10 +3,11 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use spline_fault::retry;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Process, binaries, tool, wait_until};
+use spline_harness::{Process, binaries, tool};
 use spline_trust::{Role, Settings, Trust};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,9 +31,8 @@ impl Testbed {
         }
         let mut testbed = Self { servers: BTreeMap::new(), networks, dir: tempfile::tempdir()? };
         testbed.start(1, "mds")?;
-        let log =
-            |server: &Process| format!("---- {} ----\n{}\n", server.name(), server.log_tail());
-        play(&mut testbed).with_context(|| testbed.servers.values().map(log).collect::<String>())
+        play(&mut testbed)
+            .with_context(|| String::from_iter(testbed.servers.values().map(Process::titled_log)))
     }
 
     pub(super) fn path(&self, host: usize, name: &str) -> PathBuf {
@@ -95,22 +95,22 @@ impl Testbed {
         command
             .env("SPLINE_MDS", format!("192.0.2.{mds}:6700"))
             .env("SPLINE_TRUST_DIR", self.path(host, "trust"));
-        Ok(serde_json::from_str(&self.networks[host - 1].within(|| tool::run(&mut command))?)?)
+        self.networks[host - 1].within(|| tool::json(&mut command))
     }
 
     /// Repeats a command until it succeeds.
     pub(super) fn done(&self, host: usize, line: &str) -> Result<Value> {
-        wait_until(line, RECOVERY_LIMIT, || self.spline(host, line).map(Some))
+        retry(line, || self.spline(host, line))
     }
 
     /// Repeats a command until its answer or its error has `words`.
     pub(super) fn says(&self, host: usize, line: &str, words: &str) -> Result<()> {
-        wait_until(words, RECOVERY_LIMIT, || {
+        retry(words, || {
             let said = self
                 .spline(host, line)
                 .map_or_else(|error| format!("{error:#}"), |answer| answer.to_string());
             ensure!(said.contains(words), "{said}");
-            Ok(Some(()))
+            Ok(())
         })
     }
 

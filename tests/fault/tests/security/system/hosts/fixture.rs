@@ -3,11 +3,12 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use spline_fault::history::History;
-use spline_fault::workload::{BLOCKS, RECOVERY_LIMIT, Workload};
+use spline_fault::operator::list;
+use spline_fault::retry;
+use spline_fault::workload::Workload;
 use spline_harness::cluster::configured;
 use spline_harness::network::Namespace;
-use spline_harness::{Export, Process, binaries, rounds, tempdir, tool, wait_until};
+use spline_harness::{Export, Process, binaries, ensure_error, rounds, tempdir, tool};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -33,14 +34,11 @@ impl Host {
             .arg("--json")
             .env("SPLINE_MDS", FIRST_MDS)
             .env("SPLINE_TRUST_DIR", self.dir.join("trust"));
-        Ok(serde_json::from_str(&self.network.within(|| tool::run(&mut command))?)?)
+        self.network.within(|| tool::json(&mut command))
     }
 
     pub(super) fn ensure_refused(&self, arguments: &[&str], why: &str) -> Result<()> {
-        let said =
-            self.spline(arguments).err().with_context(|| format!("not refused: {arguments:?}"))?;
-        ensure!(format!("{said:#}").contains(why), "{said:#}");
-        Ok(())
+        ensure_error(self.spline(arguments), why).with_context(|| arguments.join(" "))
     }
 
     pub(super) fn join(&self, invitation: &Value) -> Result<()> {
@@ -130,10 +128,10 @@ impl Fixture {
 
     /// Runs a command on the first host until it succeeds with an answer that `fits`.
     pub(super) fn until(&self, arguments: &[&str], fits: impl Fn(&Value) -> bool) -> Result<Value> {
-        wait_until(&arguments.join(" "), RECOVERY_LIMIT, || {
+        retry(&arguments.join(" "), || {
             let answer = self.hosts[0].spline(arguments)?;
             ensure!(fits(&answer), "{answer}");
-            Ok(Some(answer))
+            Ok(answer)
         })
     }
 
@@ -143,13 +141,8 @@ impl Fixture {
 
     /// Waits until three chunkservers are up and three metadata servers vote.
     pub(super) fn until_whole(&self) -> Result<()> {
-        let three = |list: &Value, key: &str, wanted: &[&str]| {
-            list.as_array()
-                .into_iter()
-                .flatten()
-                .filter(|one| wanted.iter().any(|word| one[key] == *word))
-                .count()
-                == 3
+        let three = |all: &Value, key: &str, wanted: &[&str]| {
+            list(all).iter().filter(|one| wanted.iter().any(|word| one[key] == *word)).count() == 3
         };
         self.until(&["cluster", "status"], |status| {
             three(&status["chunkservers"], "state", &["up"])
@@ -165,16 +158,12 @@ impl Fixture {
         self.until_done(&["volume", "create", VOLUME, "1G"])?;
         let dir = &self.hosts[GUESTS].dir;
         let export = Export::start(dir, &dir.join("gateway.sock"), VOLUME, false)?;
-        let load =
-            Workload::start_with(2, &export.socket, VOLUME, History::new(BLOCKS), rounds::seed()?)
-                .paced();
+        let load = Workload::shallow(2, &export, rounds::seed()?).paced();
         Ok((export, load))
     }
 
     pub(super) fn logs(&self) -> String {
         let servers = self.hosts.iter().flat_map(|host| &host.servers);
-        servers
-            .map(|server| format!("---- {} ----\n{}\n", server.name(), server.log_tail()))
-            .collect()
+        servers.map(Process::titled_log).collect()
     }
 }

@@ -126,8 +126,7 @@ impl Lab {
 }
 
 fn shell(guest: &mut Guest, line: &str) -> Result<()> {
-    guest.tell(line)?;
-    guest.wait_for("ok").map(drop).with_context(|| line.to_owned())
+    guest.ask(line, "ok").map(drop).with_context(|| line.to_owned())
 }
 
 fn finish(mut guest: Guest) -> Result<()> {
