@@ -21,9 +21,9 @@ pub(super) fn ensure_current(volume: &str) -> anyhow::Result<()> {
 }
 
 async fn compare(volume: &str) -> anyhow::Result<()> {
-    let addresses = match std::env::var(ADMIN_VARIABLE) {
-        Ok(list) => list.split(',').map(str::to_owned).collect(),
-        Err(_) => Vec::from(GATEWAY_ADMIN.map(str::to_owned)),
+    let addresses = match spline_process::environment::variable(ADMIN_VARIABLE) {
+        Some(list) => list.to_string_lossy().split(',').map(str::to_owned).collect(),
+        None => Vec::from(GATEWAY_ADMIN.map(str::to_owned)),
     };
     let Ok(gateway) = GatewayAdmin::connect(&addresses).await else { return Ok(()) };
     let Ok(status) = gateway.status().await else { return Ok(()) };
