@@ -224,6 +224,23 @@ impl Process {
         self.wait_for_threads('T')
     }
 
+    /// As [`Process::stop`], but at a moment when each thread is in a system call.
+    ///
+    /// # Errors
+    /// If it does not run, or no such moment comes.
+    pub fn stop_in_system_calls(&self) -> anyhow::Result<()> {
+        let id = self.id().context("does not run")?;
+        crate::wait_until("every thread to be in a system call", STOP_LIMIT, || {
+            self.stop()?;
+            for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
+                if std::fs::read_to_string(thread?.path().join("syscall"))?.starts_with("-1") {
+                    return self.cont().map(|()| None);
+                }
+            }
+            Ok(Some(()))
+        })
+    }
+
     /// Waits until the process has nothing to do: it has handled everything that was sent to it.
     ///
     /// # Errors

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 /// How long a check of the connection holds. In that time nebd can not have had its answer from
 /// another gateway.
 const CHECK_HOLDS: Duration = Duration::from_micros(100);
+/// A check that takes longer than this is repeated.
+const SUSPENSION_MIN: Duration = Duration::from_millis(1);
 
 /// The connection to nebd. Reads that end together share one system call to check it.
 #[derive(Default)]
@@ -36,7 +38,10 @@ impl Connection {
     fn is_closed(&self, now: Instant) -> bool {
         let mut open_at = self.open_at.lock();
         if open_at.is_none_or(|at| now >= at + CHECK_HOLDS) {
-            *open_at = (!hung_up(&self.socket)).then_some(now);
+            // A process is most often suspended at the end of a system call, such as this check.
+            let is_closed =
+                hung_up(&self.socket) || (now.elapsed() > SUSPENSION_MIN && hung_up(&self.socket));
+            *open_at = (!is_closed).then_some(now);
         }
         open_at.is_none()
     }

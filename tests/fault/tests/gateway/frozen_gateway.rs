@@ -147,7 +147,8 @@ fn a_frozen_gateway_that_has_requests_in_a_guests_memory() -> anyhow::Result<()>
     let export = rig.export_to_guest(&volume, DeviceOptions::default())?;
     let load = GuestLoad::start(&export.socket, History::new(workload::BLOCKS), 1);
     load.wait_for_progress(PROGRESS)?;
-    rig.gateway().stop()?;
+    // Not in the middle of a copy, which would go on: see "The link" in docs/internals/gateway.md.
+    rig.gateway().stop_in_system_calls()?;
     let closed = |log: &str| log.matches("link is closed").count();
     let before = closed(&rig.gateway().log()?);
     let _again = replace_by_hand(rig.as_cluster())?;
