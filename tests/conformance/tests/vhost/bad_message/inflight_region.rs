@@ -2,7 +2,7 @@
 //! garbage. nebd checks everything before it uses it.
 
 use spline_conformance::guest::fixture::{Fixture, play};
-use spline_conformance::guest::message::{Verdict, request, u64s};
+use spline_conformance::guest::message::{request, u64s};
 use spline_conformance::guest::ring::Doorbell;
 use spline_conformance::guest::{Guest, Setup};
 use spline_conformance::pattern;
@@ -77,13 +77,7 @@ fn too_much_is_asked_for() -> anyhow::Result<()> {
             (u16::MAX, u16::MAX),
         ] {
             let guest = Guest::greeted(fixture.socket(), setup())?;
-            let verdict =
-                guest.raw.verdict(request::GET_INFLIGHT_FD, &body(0, 0, queues, size), &[])?;
-            // An answer without memory is an error too.
-            anyhow::ensure!(matches!(
-                verdict,
-                Verdict::Closed | Verdict::Refused | Verdict::Accepted
-            ));
+            guest.turned_down(request::GET_INFLIGHT_FD, &body(0, 0, queues, size), &[])?;
         }
         Ok(())
     })
