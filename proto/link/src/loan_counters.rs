@@ -2,7 +2,7 @@
 //! and status.
 //!
 //! Layout (912 bytes): requests in flight u32 | flags u32 | bytes in flight u64. Then for each
-//! operation, in the order of [`BlockOp::place`]: bytes of successful requests u64 | nanoseconds of
+//! operation, in the order of [`BlockOp::index`]: bytes of successful requests u64 | nanoseconds of
 //! all requests u64 | requests by latency u32 × 20 | failed requests by fault u32 × 8, in the order
 //! of [`Fault::place`].
 
@@ -66,7 +66,7 @@ pub struct LoanCounters {
     pub inflight_bytes: u64,
     /// A sync has failed. Nobody may write the file before it is opened again.
     pub is_damaged: bool,
-    /// In the order of [`BlockOp::place`].
+    /// In the order of [`BlockOp::index`].
     pub ops: [OpCounters; BlockOp::ALL.len()],
 }
 

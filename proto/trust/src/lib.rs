@@ -8,7 +8,7 @@
 //! Must never know: what is said on a connection, or which role may make which call.
 //!
 //! An [`Authority`] certifies a [`Host`], which keeps its [`Credentials`] in a [`HostDir`]. A
-//! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connector`] and
+//! process's [`Trust`] combines them with the cluster's [`Policy`]. [`Trust::connect`] and
 //! [`Acceptor::accept`] make a [`Stream`], whose other end is a [`Peer`].
 
 #![forbid(unsafe_code)]
