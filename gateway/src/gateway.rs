@@ -24,6 +24,7 @@ use crate::upgrade::{
     Reopening, Sockets, stop_successor,
 };
 use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 use spline_process::unix_listener;
 use spline_process::watchdog::Watchdog;
 use spline_rpc::guard::Guard;
@@ -271,7 +272,17 @@ impl Gateway {
     ///
     /// # Errors
     /// Why this process can not receive the handover. The other one keeps serving.
-    pub async fn receive_handover(
+    pub fn receive_handover(
+        config: Config,
+        launch: Launch,
+        predecessor: Predecessor,
+        metrics: &mut prometheus_client::registry::Registry,
+    ) -> LocalBoxFuture<'_, anyhow::Result<(Self, Option<TcpListener>)>> {
+        // An `async fn` is compiled in each crate that awaits it, and with it the whole handover.
+        Box::pin(Self::take_over(config, launch, predecessor, metrics))
+    }
+
+    async fn take_over(
         config: Config,
         launch: Launch,
         predecessor: Predecessor,
