@@ -4,6 +4,7 @@
 # make test         runs the tests of the crates, and one with real processes for each contract and feature; needs only Rust
 # make test-all     then also the lints, and all other tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
+# make test-release runs the lints, and all tests of these two that make test leaves out, faster: on the binaries of make build
 # make lint         checks formatting and lints only
 # make nightly      runs what takes too long for every change, or some PARTS="..." of that; needs root
 # make test-kubernetes
@@ -25,6 +26,8 @@ comma := ,
 RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 # Incremental compilation slows a cold build, and takes much space.
 export CARGO_INCREMENTAL ?= 0
+# With huge pages for its allocator, rustc is about 5 % faster.
+export MALLOC_CONF ?= thp:always,metadata_thp:always
 # What `--version` prints. Only the main.rs of each program is compiled again when it changes.
 ifeq ($(origin SPLINE_COMMIT),undefined)
 SPLINE_COMMIT := $(shell test -e .git && git -c safe.directory="$(CURDIR)" describe --always --dirty --abbrev=8 --exclude='*' 2>/dev/null)
@@ -120,8 +123,8 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 		$(OBJCOPY) --strip-$$([ $$name = spline ] && echo all || echo debug) --add-gnu-debuglink=$$name.debug $$name $$name.new && mv -f $$name.new $$name || exit 1; \
 	done
 
-.PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
-	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system guest-images \
+.PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
+	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
@@ -165,10 +168,15 @@ functions: toolchain
 test-system: root toolchain
 	@.ci/steps $@ guest-images,test-programs tests-system
 
+# Optimised servers take less than half the processor time, and in one run the tests that wait leave the processors to the others.
+test-release: root toolchain
+	@.ci/steps $@ release-tools,test-programs build $(LINTS:%=%,)tests-driver,functions tests-release
+
 lint: toolchain
 	@.ci/steps $@ rustfmt $(LINTS)
 
 test-tools: tools prometheus nginx nextest
+release-tools: guest-images test-tools
 
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: toolchain
@@ -196,6 +204,10 @@ tests-driver:
 
 tests-system:
 	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
+
+tests-release:
+	SPLINE_BIN_DIR="$(abspath $(TARGET)/release)" $(NEXTEST) --tests --profile release --test-threads $$(($(JOBS) * 3 / 2)) \
+		--no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
 NIGHTLY_PARTS = $(PARTS:%=nightly-%)

@@ -6,6 +6,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The programs that `make install` installs.
 pub const INSTALLED: [&str; 11] = [
@@ -22,14 +23,24 @@ pub const INSTALLED: [&str; 11] = [
     "spline-nbds",
 ];
 
+static IS_OWN_PROFILE_NEEDED: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`find`] ignore `SPLINE_BIN_DIR`, for a test that needs what only a debug build can do.
+pub fn use_own_profile() {
+    IS_OWN_PROFILE_NEEDED.store(true, Ordering::Relaxed);
+}
+
 /// The binary `name` of this workspace, from the same build profile as the running test, or from
-/// the directory `SPLINE_BIN_DIR`. A missing binary is built. An existing one is used as it is,
-/// even if it is out of date; `make test` builds first.
+/// the directory `SPLINE_BIN_DIR` if it is a program of the product. A missing binary is built. An
+/// existing one is used as it is, even if it is out of date; `make test` builds first.
 ///
 /// # Errors
 /// If it can not be built.
 pub fn find(name: &str) -> anyhow::Result<PathBuf> {
-    if let Some(dir) = std::env::var_os("SPLINE_BIN_DIR") {
+    if let Some(dir) = std::env::var_os("SPLINE_BIN_DIR")
+        && name.starts_with("spline")
+        && !IS_OWN_PROFILE_NEEDED.load(Ordering::Relaxed)
+    {
         let path = PathBuf::from(dir).join(name);
         ensure!(path.is_file(), "no such binary, see SPLINE_BIN_DIR: path={}", path.display());
         return Ok(path);

@@ -102,6 +102,8 @@ fn commands_and_flags_stay() -> Result<()> {
 /// `make` gives the compiler and the tests the same `SPLINE_COMMIT`.
 #[test]
 fn each_program_names_its_version_and_commit() -> Result<()> {
+    // `make build` leaves the CSI driver out.
+    binaries::use_own_profile();
     let commit = std::env::var("SPLINE_COMMIT").ok().filter(|commit| !commit.is_empty());
     for program in INSTALLED.into_iter().chain(["spline-csi"]) {
         let said = tool::run(Command::new(binaries::find(program)?).arg("--version"))?;

@@ -126,6 +126,7 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 #[test]
 fn a_cluster_is_upgraded_server_by_server_and_back() -> anyhow::Result<()> {
+    spline_harness::binaries::use_own_profile();
     let mut cluster = Cluster::start_as(&Shape {
         metadata_servers: Some(3),
         mds_config: "initial_level = 0\n",
