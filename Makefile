@@ -321,7 +321,7 @@ broken: root toolchain system-tools
 bench: TOOLS += perf:linux-perf fincore:util-linux-extra ceph-mds:ceph-mds ceph-fuse:ceph-fuse \
 	mfsmaster:moosefs-master mfschunkserver:moosefs-chunkserver mfsmount:moosefs-client
 bench: toolchain system-tools
-	$(CARGO) build --release $(ALL) --bins
+	$(CARGO) build --release $(ALL) $(addprefix --bin ,$(BINARIES) spline-bench)
 	$(SEPARATE_DEBUG)
 	"$(TARGET)/release/spline-bench" $(BENCH)
 
