@@ -15,6 +15,7 @@ use crate::transport::mds::Renewed;
 use crate::transport::mds::salvage::Inquiry;
 use crate::volume::Session;
 use crate::waiting_requests::Waits;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_rpc::cluster_id::ClusterId;
@@ -147,7 +148,16 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Refused`, `Unreachable`, `BadReply`.
-    pub async fn renew(
+    pub fn renew<'a>(
+        &'a self,
+        gateway: &'a str,
+        sessions: &'a [(VolumeId, Epoch)],
+    ) -> BoxFuture<'a, Result<Renewal, MetaError>> {
+        // An `async fn` is compiled in each crate that awaits it.
+        Box::pin(self.renew_and_report(gateway, sessions))
+    }
+
+    async fn renew_and_report(
         &self,
         gateway: &str,
         sessions: &[(VolumeId, Epoch)],

@@ -10,6 +10,7 @@ use crate::channel::ServerProof;
 use crate::cluster_id::ClusterId;
 use crate::mds as pb;
 use crate::metadata_leader::{Call, Failure, Leader, Repeat};
+use futures_util::future::BoxFuture;
 use spline_trust::{Credentials, Policy, Role, Trust, TrustError};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -102,7 +103,12 @@ impl<'a> PolicyFollower<'a> {
         }
     }
 
-    async fn round(&mut self) -> Result<(), Failure> {
+    fn round(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
+        // An `async fn` is compiled in each crate that awaits it.
+        Box::pin(self.fetch_and_apply())
+    }
+
+    async fn fetch_and_apply(&mut self) -> Result<(), Failure> {
         let (own, cluster) = (self.trust.credentials(), (self.process.cluster)());
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
         let leader = if own.is_some() { &self.proven } else { &self.any };

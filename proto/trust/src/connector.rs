@@ -9,6 +9,7 @@ use crate::refusal::explain;
 use crate::stream::{Carrier, Socket};
 use crate::tls::{Anchor, PeerCheck};
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, socket_owner};
+use futures_util::future::BoxFuture;
 use rustls::pki_types::ServerName;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -79,7 +80,17 @@ impl Trust {
         self.secure(Carrier::Relayed(pipe), address, role, own).await
     }
 
-    async fn dial(
+    fn dial(
+        &self,
+        address: SocketAddr,
+        role: Role,
+        is_not_ready: bool,
+    ) -> BoxFuture<'_, io::Result<Stream>> {
+        // An `async fn` is compiled in each crate that awaits it.
+        Box::pin(self.open_stream(address, role, is_not_ready))
+    }
+
+    async fn open_stream(
         &self,
         address: SocketAddr,
         role: Role,
