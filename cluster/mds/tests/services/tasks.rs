@@ -2,6 +2,7 @@
 
 use super::*;
 use pb::backups_client::BackupsClient;
+use pb::file_systems_client::FileSystemsClient;
 use pb::store_question::Question;
 use pb::tasks_client::TasksClient;
 use pb::workers_client::WorkersClient;
@@ -239,6 +240,38 @@ async fn a_named_backup_is_made_once_and_a_cancelled_one_is_deleted_also_by_the_
     let asked = lab.answer(failure()).await;
     assert!(matches!(&asked, Question::Delete(backup) if backup.id == new.id));
     assert_eq!(lab.restart().await.answer(listing(&[])).await, asked);
+}
+
+#[tokio::test]
+async fn a_repeated_restore_of_a_tiered_file_system_points_to_the_first() {
+    let mut lab = Lab::new().await;
+    let folder = "other/tier-1".into();
+    let tier = Some(pb::TierSettings { store: "s".into(), folder, ..Default::default() });
+    let kind = spline_types::VolumeKind::FileSystem.to_string();
+    let found = listing(&[pb::VolumeBackup { kind, tier, ..backup(1) }]);
+    lab.answering(lab.restore("r", true), [found.clone(), found]).await.unwrap();
+
+    let (address, newest_level) = ("127.0.0.1:7101", Level::newest().get());
+    let poll =
+        pb::FileServerPollRequest { address: address.into(), newest_level, ..Default::default() };
+    let mut server = FileSystemsClient::new(lab.base.channel.clone());
+    let end = Instant::now() + LIMIT;
+    let assignment = loop {
+        assert!(Instant::now() < end, "the file server was not told to open it");
+        if let Some(order) = server.poll(poll.clone()).await.unwrap().into_inner().orders.pop() {
+            break Some(order.assignment);
+        }
+    };
+    let open = pb::OpenSessionRequest { assignment, ..newest_opening("r", address) };
+    lab.base.sessions.open(open).await.unwrap();
+
+    let again = pb::RestoreBackupRequest {
+        id: backup(1).id,
+        volume: "r".into(),
+        unused: true,
+        ..Default::default()
+    };
+    refused(lab.backups().restore(again).await, Code::AlreadyExists, "spline flatten r");
 }
 
 #[tokio::test]
