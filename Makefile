@@ -124,7 +124,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 	done
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
-	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools guest-images \
+	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools release-programs guest-images \
 	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
@@ -170,13 +170,16 @@ test-system: root toolchain
 
 # Optimised servers take less than half the processor time, and in one run the tests that wait leave the processors to the others.
 test-release: root toolchain
-	@.ci/steps $@ release-tools,test-programs build $(LINTS:%=%,)tests-driver,functions tests-release
+	@.ci/steps $@ release-tools,test-programs release-programs $(LINTS:%=%,)tests-driver,functions tests-release
 
 lint: toolchain
 	@.ci/steps $@ rustfmt $(LINTS)
 
 test-tools: tools prometheus nginx nextest
 release-tools: guest-images test-tools
+
+release-programs: BINARIES += spline-sim
+release-programs: build
 
 # Tests start the binaries of other packages, which nextest would not build.
 test-programs: toolchain

@@ -2,13 +2,15 @@
 //! in `tests/broken-builds`.
 #![cfg(target_arch = "x86_64")]
 
+use std::path::Path;
 use std::process::Command;
 
 const NEW_PLAN: &str = "the seed has another plan now, find a new one with make broken";
 
 /// Returns what a seed prints, which must pass.
 fn run(seed: u64, detail: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_spline-sim"));
+    let optimised = std::env::var_os("SPLINE_BIN_DIR").map(|it| Path::new(&it).join("spline-sim"));
+    let mut command = Command::new(optimised.unwrap_or(env!("CARGO_BIN_EXE_spline-sim").into()));
     let ran = command.args(["--seed", &seed.to_string()]).args(detail).output().expect("starts");
 
     let text = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
