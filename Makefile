@@ -4,7 +4,7 @@
 # make test         runs the tests of the crates, and one with real processes for each contract and feature; needs only Rust
 # make test-all     then also the lints, and all other tests that need no root; as root it installs the tools that they use
 # make test-system  runs the tests that need root, guests, systemd or Ceph
-# make test-release runs the lints, and all tests of these two that make test leaves out, faster: on the binaries of make build
+# make test-release runs the lints, and what make test-all and make test-system add to make test, on release binaries
 # make lint         checks formatting and lints only
 # make nightly      runs what takes too long for every change, or some PARTS="..." of that; needs root
 # make test-kubernetes
