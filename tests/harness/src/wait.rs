@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 /// Interval at which a condition is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A look that starts a process takes longer. The pause grows with it, up to this, so that waiting
-/// tests leave the processors to others.
-const PAUSE_MAX: Duration = Duration::from_millis(150);
+/// A look that starts a process takes longer. The pause after it is longer by this factor, so that
+/// waiting tests leave the processors to others.
+const PAUSE_PER_LOOK: u32 = 15;
+/// But a pause adds at most this part to the time that has been waited.
+const WAITED_PER_PAUSE: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 /// Waits until `condition` returns a value.
 ///
@@ -38,7 +41,8 @@ fn wait<T>(
     limit: Duration,
     condition: &mut dyn FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + limit;
+    let start = Instant::now();
+    let deadline = start + limit;
     loop {
         let begun = Instant::now();
         match condition() {
@@ -49,7 +53,10 @@ fn wait<T>(
             Err(error) if Instant::now() > deadline => {
                 return Err(error.context(format!("waited in vain: for={what} limit={limit:?}")));
             }
-            _ => std::thread::sleep(pause.max(PAUSE_MAX.min(3 * begun.elapsed()))),
+            _ => {}
         }
+
+        let longer = (begun.elapsed() * PAUSE_PER_LOOK).min(start.elapsed() / WAITED_PER_PAUSE);
+        std::thread::sleep(pause.max(longer.min(PAUSE_MAX)));
     }
 }
