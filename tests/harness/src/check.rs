@@ -17,5 +17,7 @@ pub fn ensure_contains(text: &str, words: &str) -> anyhow::Result<()> {
 /// If it is a success, or another error.
 pub fn ensure_error<T>(outcome: anyhow::Result<T>, why: &str) -> anyhow::Result<()> {
     let error = outcome.err().with_context(|| format!("not refused: {why}"))?;
-    ensure_contains(&format!("{error:#}"), why)
+    // The words of a command itself prove nothing.
+    let failed = error.downcast_ref::<crate::tool::Failed>();
+    ensure_contains(&failed.map_or_else(|| format!("{error:#}"), |it| it.said.clone()), why)
 }

@@ -81,11 +81,8 @@ pub fn run(command: &mut Command) -> anyhow::Result<String> {
         command.output().with_context(|| format!("can not run {command:?}, see make tools"))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        bail!(
-            "failed: {command:?} {}\n{text}{}",
-            output.status,
-            String::from_utf8_lossy(&output.stderr)
-        );
+        let said = text + &String::from_utf8_lossy(&output.stderr);
+        bail!(Failed { command: format!("{command:?} {}", output.status), said });
     }
     Ok(text)
 }
@@ -97,4 +94,17 @@ pub fn run(command: &mut Command) -> anyhow::Result<String> {
 pub fn json(command: &mut Command) -> anyhow::Result<serde_json::Value> {
     let text = run(command)?;
     serde_json::from_str(&text).with_context(|| format!("not json: {text:?}"))
+}
+
+/// A command that has failed, and what it has printed.
+#[derive(Debug)]
+pub(crate) struct Failed {
+    command: String,
+    pub(crate) said: String,
+}
+
+impl std::fmt::Display for Failed {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "failed: {}\n{}", self.command, self.said)
+    }
 }
