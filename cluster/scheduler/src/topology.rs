@@ -22,6 +22,7 @@ use crate::roster::{Roster, Terms};
 use crate::settings::Settings;
 use spline_metadata::record::tenants::TenantRow;
 use spline_types::Symptom;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, Level, TenantId, VolumeId};
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -391,6 +392,21 @@ impl Topology {
         self.last_report(id).is_some_and(|report| report.full)
     }
 
+    /// How full a disk is. `None` while it is down: it then holds up nobody.
+    pub fn fill(&self, id: ChunkserverId, now: Instant) -> Option<Fill> {
+        self.last_report(id).filter(|_| self.is_up(id, now)).map(Heartbeat::fill)
+    }
+
+    /// Whether a disk is up, and so full that its copysets refuse guests new space.
+    pub fn refuses_guests(&self, id: ChunkserverId, now: Instant) -> bool {
+        self.is_full(id) && self.is_up(id, now)
+    }
+
+    /// Whether a disk is up, and so full that work in the background must pause.
+    pub fn is_nearly_full(&self, id: ChunkserverId, now: Instant) -> bool {
+        self.refuses_guests(id, now) || self.fill(id, now).is_some_and(Fill::is_nearly_full)
+    }
+
     /// Whether other hosts probably can not reach a chunkserver by the address that it reports.
     pub fn is_misled(&self, id: ChunkserverId) -> bool {
         self.last_report(id).is_some_and(|report| report.misled)
@@ -522,7 +538,13 @@ impl Topology {
 
     /// Whether a tenant stores all that it may.
     pub fn is_tenant_full(&self, row: &TenantRow) -> bool {
-        row.settings.stored_limit().is_some_and(|max| self.bytes_of_tenant(row.tenant.id) >= max)
+        self.fill_of_tenant(row).is_some_and(|fill| fill.room() == 0)
+    }
+
+    /// How full a tenant is; `None` if it may store any amount.
+    pub fn fill_of_tenant(&self, row: &TenantRow) -> Option<Fill> {
+        let limit = row.settings.stored_limit()?;
+        Some(Fill { used: self.bytes_of_tenant(row.tenant.id), limit })
     }
 
     /// Whether the leader of a copyset reports changes of a usage that is not known here.

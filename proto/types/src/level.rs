@@ -38,8 +38,10 @@ impl Level {
     pub const TENANTS: Self = Self::SALVAGE;
     /// Volumes may be mirrored to another site.
     pub const MIRRORS: Self = Self::SALVAGE;
+    /// Writes say for whom they take space, and a transfer sends each slot once.
+    pub const SPACE: Self = Self(7);
     /// This build's own.
-    const OWN: Self = Self::SALVAGE;
+    const OWN: Self = Self::SPACE;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -218,7 +220,7 @@ mod tests {
             assert_eq!(known.ensure_known(), Ok(()));
         }
         let refused = Level::new(9).ensure_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-6") && refused.contains("install"), "{refused}");
+        assert!(refused.ends_with("level=9 known=0-7") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

@@ -29,6 +29,7 @@ mod request;
 #[cfg(feature = "serde")]
 mod serialization;
 mod size;
+pub mod space;
 mod tenant;
 mod token_bucket;
 mod volume;

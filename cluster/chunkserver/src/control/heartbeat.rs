@@ -258,6 +258,7 @@ impl Heartbeat {
             symptom: self.copysets.host().symptom(),
             capacity: usage.capacity,
             used: usage.used,
+            spare: usage.spare,
             full,
             lost_peers: self
                 .copysets
@@ -295,6 +296,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
         log_end: index(status.last_log),
         durable: status.durable,
         stopped: status.role == Role::Stopped,
+        transfer: copyset.shared().transfer_space(),
         ..CopysetReport::default()
     };
 

@@ -9,6 +9,7 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
+use spline_types::space::TransferSpace;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use spline_types::{LogPosition, TenantId};
 use std::collections::HashSet;
@@ -35,6 +36,8 @@ pub(crate) struct Report {
     pub capacity: u64,
     /// Bytes that they take now.
     pub used: u64,
+    /// The part of the capacity that guests may not take.
+    pub spare: u64,
     /// Whether no more chunks fit.
     pub full: bool,
     /// Chunkservers that it tries to reach without success.
@@ -102,6 +105,8 @@ pub(crate) struct CopysetReport {
     pub usage: Usage,
     /// The part of them that only snapshots hold.
     pub snapshot_bytes: u64,
+    /// The space of the transfer that it receives.
+    pub transfer: TransferSpace,
     /// Replicas that the log can not bring up to date.
     pub awaiting_snapshot: Vec<ReplicaId>,
     /// Bytes of replica transfers that this replica has sent.
@@ -131,6 +136,10 @@ pub(crate) struct Orders {
     pub full: HashSet<ChunkserverId>,
     /// Tenants that store all that they may.
     pub full_tenants: HashSet<TenantId>,
+    /// Chunkservers on which work in the background must pause.
+    pub nearly_full: HashSet<ChunkserverId>,
+    /// Tenants for which it must pause.
+    pub nearly_full_tenants: HashSet<TenantId>,
     /// The cluster's level.
     pub level: Level,
     /// The check of all blocks that an operator has asked for.

@@ -173,6 +173,8 @@ impl OrderExecutor {
     pub(super) async fn execute(&mut self, orders: Orders, seen: Revision) {
         self.server.full.store(Arc::new(orders.full));
         self.server.full_tenants.store(Arc::new(orders.full_tenants));
+        self.server.nearly_full.store(Arc::new(orders.nearly_full));
+        self.server.nearly_full_tenants.store(Arc::new(orders.nearly_full_tenants));
 
         let had = std::mem::replace(&mut self.status.digests, orders.digests);
         // An older metadata server sends everything.

@@ -18,6 +18,10 @@ pub struct ServerState {
     pub full: ArcSwap<HashSet<ChunkserverId>>,
     /// Tenants that store all that they may, likewise.
     pub full_tenants: ArcSwap<HashSet<TenantId>>,
+    /// Chunkservers on which work in the background must pause, likewise.
+    pub nearly_full: ArcSwap<HashSet<ChunkserverId>>,
+    /// Tenants for which it must pause, likewise.
+    pub nearly_full_tenants: ArcSwap<HashSet<TenantId>>,
     /// Tenants that have all the maps that they may have on this chunkserver.
     pub(crate) tenants_at_map_limit: ArcSwap<HashSet<TenantId>>,
     /// Addresses and identities of the peers, as the metadata server last said.
@@ -62,6 +66,8 @@ impl ServerState {
             budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
             full: ArcSwap::default(),
             full_tenants: ArcSwap::default(),
+            nearly_full: ArcSwap::default(),
+            nearly_full_tenants: ArcSwap::default(),
             tenants_at_map_limit: ArcSwap::default(),
             book: ArcSwap::default(),
             identity,

@@ -33,6 +33,7 @@ use nix::sys::statvfs::statvfs;
 use preallocator::SLAB_SLOTS;
 use prometheus_client::metrics::counter::Counter;
 use spline_process::resource_shortage::Shortage;
+use spline_types::space::Fill;
 use spline_types::{ClusterLevel, Level};
 use std::collections::VecDeque;
 use std::fs;
@@ -80,6 +81,15 @@ pub struct Usage {
     pub used: u64,
     /// What chunks may take together.
     pub capacity: u64,
+    /// The part of that which guests may not take.
+    pub spare: u64,
+}
+
+impl Usage {
+    /// How full the disk is, for the rule of who may take space.
+    pub fn fill(self) -> Fill {
+        Fill::of_disk(self.used, self.capacity, self.spare)
+    }
 }
 
 /// Limits of the slabs of a data directory.
@@ -458,7 +468,8 @@ impl Slabs {
             (state.space.free(), state.lent.len() as u64, state.space.all())
         };
         let capacity = self.limit.min(all.saturating_add(self.room())).saturating_mul(SLOT_BYTES);
-        Usage { free: free * SLOT_BYTES, used: (all - free - lent) * SLOT_BYTES, capacity }
+        let (used, spare) = ((all - free - lent) * SLOT_BYTES, self.spare * SLOT_BYTES);
+        Usage { free: free * SLOT_BYTES, used, capacity, spare }
     }
 
     /// Ends the thread, and waits for its end. Free slots can still be taken.

@@ -23,6 +23,7 @@ use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
 use spline_types::ordered::set_of;
+use spline_types::space::TransferSpace;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
 use std::time::{Duration, Instant};
 
@@ -117,6 +118,7 @@ async fn heartbeat(
     let heartbeat = Heartbeat {
         capacity: asked.capacity_bytes,
         used: asked.used_bytes,
+        spare: asked.spare_bytes,
         full: asked.full,
         misled: false,
         unsound: asked.unsound.map(unsound).unwrap_or_default(),
@@ -345,6 +347,11 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         usage_to: report.usage_to,
         stored: report.stored_bytes,
         snapshot_bytes: report.snapshot_bytes,
+        transfer: report.transfer.map_or_else(TransferSpace::default, |told| TransferSpace {
+            held: told.held_bytes,
+            awaited: told.awaited_bytes,
+            never_fits: told.never_fits,
+        }),
         awaiting_snapshot: ids(report.awaiting_snapshot),
         copied: report.copied_bytes,
     }
@@ -401,6 +408,8 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
             .collect(),
         full_chunkservers: raw(&orders.full),
         full_tenants: orders.full_tenants.iter().map(|it| it.get().into()).collect(),
+        nearly_full_chunkservers: raw(&orders.nearly_full),
+        nearly_full_tenants: orders.nearly_full_tenants.iter().map(|it| it.get().into()).collect(),
         scrub: orders.scrub.map(check),
         demoted: orders.is_demoted,
         ..Default::default()

@@ -2,6 +2,7 @@
 
 use super::HealthReport;
 use spline_types::LogPosition;
+use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ pub struct Heartbeat {
     pub capacity: u64,
     /// Space in use, in bytes.
     pub used: u64,
+    /// The part of the capacity that guests may not take; 0 for an older build.
+    pub spare: u64,
     /// It has no room for another chunk.
     pub full: bool,
     /// It seems to run on another host than this process, but its address leads each host to
@@ -39,6 +42,14 @@ pub struct Heartbeat {
     pub unit: String,
     /// Its disk and network; `None` for an older build.
     pub health: Option<HealthReport>,
+}
+
+impl Heartbeat {
+    /// How full its disk is. A disk that refuses writes has reached its limit, whatever the reason.
+    pub fn fill(&self) -> Fill {
+        let fill = Fill::of_disk(self.used, self.capacity, self.spare);
+        if self.full { Fill { limit: fill.limit.min(fill.used), ..fill } } else { fill }
+    }
 }
 
 /// What a gateway's requests wait for.
@@ -136,4 +147,6 @@ pub struct ReplicaReport {
     pub reclaimed: Vec<VolumeId>,
     /// The replica has failed, and neither votes nor serves.
     pub stopped: bool,
+    /// The space of the transfer that it receives.
+    pub transfer: TransferSpace,
 }

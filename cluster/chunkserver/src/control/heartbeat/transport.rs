@@ -17,6 +17,7 @@ use spline_rpc::fault::cause_of;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
 use spline_rpc::metadata_leader::is_passing;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
+use spline_types::space::TransferSpace;
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, TenantId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;
@@ -244,6 +245,7 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         address: report.address,
         capacity_bytes: report.capacity,
         used_bytes: report.used,
+        spare_bytes: report.spare,
         full: report.full,
         copysets: report.copysets.into_iter().map(copyset_of).collect(),
         reclaimed_volumes: Vec::new(),
@@ -316,6 +318,11 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         copied_bytes: report.leader.then_some(report.copied),
         stored_bytes: report.leader.then_some(report.usage.stored),
         snapshot_bytes: report.snapshot_bytes,
+        transfer: (report.transfer != TransferSpace::default()).then_some(pb::TransferSpace {
+            held_bytes: report.transfer.held,
+            awaited_bytes: report.transfer.awaited,
+            never_fits: report.transfer.never_fits,
+        }),
         usage_from: report.usage.from,
         usage_to: report.usage.to,
         usage: (report.usage.pairs.into_iter())
@@ -404,6 +411,10 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         full_tenants: reply.full_tenants.into_iter().map(|it| TenantId::new(it as u16)).collect(),
+        nearly_full: reply.nearly_full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
+        nearly_full_tenants: (reply.nearly_full_tenants.into_iter())
+            .map(|it| TenantId::new(it as u16))
+            .collect(),
         level: Level::new(reply.level),
         is_demoted: reply.demoted,
         reported_sequence: reply.reported_sequence,

@@ -9,6 +9,7 @@ use crate::ops::address_book::{PeerAddress, book};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::SalvageOrder;
 use spline_scheduler::topology::Topology;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, TenantId, VolumeId};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -88,6 +89,10 @@ pub(crate) struct Orders {
     pub full: Vec<ChunkserverId>,
     /// Tenants that store all that they may.
     pub full_tenants: Vec<TenantId>,
+    /// Chunkservers on which work in the background must pause.
+    pub nearly_full: Vec<ChunkserverId>,
+    /// Tenants for which it must pause.
+    pub nearly_full_tenants: Vec<TenantId>,
     /// It should lead nothing that another one can.
     pub is_demoted: bool,
     /// The check of its disk that it should make.
@@ -111,6 +116,7 @@ pub(crate) fn orders(
     config: &Config,
     now: Instant,
 ) -> Orders {
+    let disks = || state.chunkservers().filter(|server| !server.gone).map(|server| server.id);
     let mut orders = Orders {
         interval: config.heartbeat,
         book: book(state),
@@ -119,11 +125,12 @@ pub(crate) fn orders(
             .filter(|row| topology.is_tenant_full(row))
             .map(|row| row.tenant.id)
             .collect(),
-        full: state
-            .chunkservers()
-            .map(|server| server.id)
-            .filter(|id| topology.is_full(*id))
+        nearly_full_tenants: (state.tenants().iter())
+            .filter(|row| topology.fill_of_tenant(row).is_some_and(Fill::is_nearly_full))
+            .map(|row| row.tenant.id)
             .collect(),
+        full: disks().filter(|id| topology.refuses_guests(*id, now)).collect(),
+        nearly_full: disks().filter(|id| topology.is_nearly_full(*id, now)).collect(),
         ..Orders::default()
     };
 
