@@ -12,6 +12,7 @@
 //! Invariants: `replicas_identical`.
 
 mod block_address;
+mod changed_maps;
 pub mod checksum;
 pub mod chunk;
 pub mod chunk_map;
@@ -102,6 +103,8 @@ pub struct Disk {
     pub kept_maps: Counter,
     /// Counts kept maps that were dropped, because their snapshots are dead.
     pub dropped_maps: Counter,
+    /// Counts maps that were freed after a deletion or a replacement.
+    pub freed_maps: Counter,
     /// Counts split parts whose slots were merged.
     pub merges: Counter,
     /// Counts the bytes that merges have moved.
@@ -116,8 +119,8 @@ pub struct Disk {
     checkpoints: AtomicUsize,
     /// Work that waits because the machine lacks something.
     pub waits: ShortageWaits,
-    /// Held while a checkpoint writes its files, so that checkpoints leave a blocking thread to
-    /// other work.
+    /// Held while a checkpoint writes its files and frees maps, so that checkpoints leave a
+    /// blocking thread to other work.
     pub recording: tokio::sync::Mutex<()>,
 }
 
@@ -139,6 +142,7 @@ impl Disk {
             damaged,
             kept_maps: Counter::default(),
             dropped_maps: Counter::default(),
+            freed_maps: Counter::default(),
             merges: Counter::default(),
             merged_bytes: Counter::default(),
             merge_permits: tokio::sync::Semaphore::new(MERGES_AT_ONCE),

@@ -55,6 +55,11 @@ impl Activity {
             disk.dropped_maps.clone(),
         );
         registry.register(
+            "maps_freed",
+            "maps of deleted volumes and snapshots and of replaced replicas that were freed",
+            disk.freed_maps.clone(),
+        );
+        registry.register(
             "copied_on_write_bytes",
             "bytes copied out of shared slots",
             disk.slabs.copied.clone(),

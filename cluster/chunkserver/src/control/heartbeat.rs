@@ -216,7 +216,11 @@ impl Heartbeat {
 
         let all = self.copysets.all();
         let mut maps = BTreeMap::new();
-        all.iter().for_each(|(_, copyset)| copyset.shared().store.count_maps_of_tenants(&mut maps));
+        for (_, copyset) in &all {
+            // Also on followers, whose totals must be right when they begin to lead.
+            copyset.shared().store.recount();
+            copyset.shared().store.count_maps_of_tenants(&mut maps);
+        }
         self.copysets.server().note_maps(maps);
 
         let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
@@ -316,7 +320,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
         report.orders_done = orders.applied_era_orders(id);
 
         let asked = orders.reclaims.get(&id).into_iter().flatten().copied();
-        // Taken last, because `apply` waits for it, and counting shared slots takes long.
+        // Taken last, because `apply` waits for it.
         let fence = shared.fence.read().expect("no panic under the lock");
         report.reclaimed = asked.filter(|volume| fence.is_deleted(*volume)).collect();
     }

@@ -263,6 +263,8 @@ impl Scrub {
             for chunk in
                 copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume))
             {
+                // A map whose slots were all read needs no disk, and would keep heartbeats waiting.
+                tokio::task::yield_now().await;
                 let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };
                 let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
                 self.findings().note(*id, chunk.key(), &found);

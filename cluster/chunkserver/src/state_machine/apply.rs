@@ -7,19 +7,25 @@ use super::{CopysetMachine, SHORT_RETRY, Shared, Work, patiently};
 use crate::state_machine::blobs;
 use crate::state_machine::command::{Command, decode_eras, fits};
 use crate::state_machine::fence::FenceTable;
+use crate::state_machine::fence::eras::LivingSnapshots;
 use crate::store::chunk_map::parts_of;
-use crate::store::chunk_store::{Change, PartsInSlots};
-use crate::store::{Merge, MergeObstacle, StoreError};
+use crate::store::chunk_store::{Change, PartsInSlots, Steps};
+use crate::store::{MapId, Merge, MergeObstacle, StoreError};
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{
-    ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, VolumeId,
+    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, Level,
+    VolumeId,
 };
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+/// The rollback of a chunk names all slots of a map, which takes as long as a visit to so many
+/// maps.
+const ROLLBACK_COST: usize = 8;
 
 /// The outer error stops the replica. The inner one is the answer, which is equal on all replicas.
 type ApplyResult = io::Result<Result<(), Fault>>;
@@ -41,7 +47,8 @@ impl CopysetMachine {
     /// after merges. Once it waits for them, no checkpoint can begin.
     pub(super) async fn needs_checkpoint(&self, entry: &[(LogPosition, LogCommand)]) -> bool {
         let store = &self.shared.store;
-        if !store.disk().slabs.is_scarce() || (store.ending() == 0 && !store.has_unmerged()) {
+        let expects_room = || store.may_have_dead() || store.ending() > 0 || store.has_unmerged();
+        if !store.disk().slabs.is_scarce() || !expects_room() {
             return false;
         }
 
@@ -64,6 +71,8 @@ impl CopysetMachine {
     /// also happens while the log is applied again, or a full replica could never catch up.
     async fn merge_for(&self, entry: &[(LogPosition, LogCommand)]) -> bool {
         let Shared { store, starved, stop, .. } = &*self.shared;
+        self.shared.drop_all_dead().await;
+
         let mut waiting = None;
         let would_help = loop {
             // A failure is left to the entry.
@@ -131,7 +140,9 @@ impl CopysetMachine {
             Command::DeleteVolume(volume) => {
                 self.fence(|fence| fence.delete(volume));
                 self.shared.freshness().forget(volume);
-                self.free(move |shared| shared.store.delete_volume(volume))
+                self.shared.store.delete_volume(volume);
+                self.shared.ask_for_freeing();
+                Ok(Ok(()))
             }
             Command::Seal { volume, era } => {
                 self.fence(|fence| fence.enter(volume, era));
@@ -142,12 +153,16 @@ impl CopysetMachine {
                 let eras = decode_eras(&logged.payload).map_err(invalid)?;
                 // The fence comes first: a reader that misses a map must find its snapshot dead.
                 let living = self.fence(|fence| fence.narrow(volume, before, &eras));
-                self.free(move |shared| {
-                    shared.store.drop_dead(volume, |era| living.newest_before(era))
-                })
+                self.shared.store.drop_dead(volume, |era| living.newest_before(era));
+                self.shared.ask_for_freeing();
+                // An older build would keep the dead maps of a checkpoint or a replica transfer.
+                if self.shared.level() < Level::SPACE {
+                    Box::pin(self.shared.drop_all_dead()).await;
+                }
+                Ok(Ok(()))
             }
             Command::RollBack { volume, snapshot, epoch, era } => {
-                self.roll_back(position.index, volume, snapshot, epoch, era)
+                Box::pin(self.roll_back(position.index, volume, snapshot, epoch, era)).await
             }
         }
     }
@@ -187,7 +202,7 @@ impl CopysetMachine {
         patiently(shared, Work::Entry, apply).await
     }
 
-    fn roll_back(
+    async fn roll_back(
         &self,
         index: u64,
         volume: VolumeId,
@@ -199,27 +214,56 @@ impl CopysetMachine {
             Ok(Some(now)) => now,
             other => return Ok(other.map(drop)),
         };
-        for chunk in self.shared.store.chunks_of(volume) {
+        let mut steps = Steps::default();
+        for chunk in self.shared.store.chunks_from(volume, ChunkIndex::default()) {
             if self.shared.store.roll_back(chunk, snapshot, now) {
                 self.shared.freshness().note(chunk, ChunkRange::whole(), index);
             }
+            steps.visited(ROLLBACK_COST).await;
         }
         self.shared.metrics.rollbacks.inc();
         self.shared.freed.notify_one();
         Ok(Ok(()))
     }
 
-    /// Runs work that removes maps, and asks for the checkpoint that frees their slots.
-    fn free(&self, remove: impl FnOnce(&Shared)) -> ApplyResult {
-        remove(&self.shared);
-        if self.shared.store.ending() > 0 {
-            self.shared.freed.notify_one();
-        }
-        Ok(Ok(()))
-    }
-
     fn fence<T>(&self, change: impl FnOnce(&mut FenceTable) -> T) -> T {
         change(&mut self.shared.fence.write().expect("no panic under the lock"))
+    }
+}
+
+impl Shared {
+    /// Drops the dead maps that remain, in steps. It ends early while a replica transfer is
+    /// installed.
+    pub async fn drop_all_dead(&self) {
+        let living = |volume: VolumeId| {
+            // The maps are replaced before the fence, and an older list would miss dead ones.
+            if !self.installs.load(Ordering::Acquire).is_multiple_of(2) {
+                return None;
+            }
+            let living = self.living_snapshots(volume);
+            Some(move |era: Era| living.newest_before(era))
+        };
+        while self.store.drop_more_dead(living) {
+            self.ask_for_freeing();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Whether this replica has a map that is not dead. Peers may have dropped a dead one already.
+    pub fn keeps(&self, id: MapId) -> bool {
+        let living = self.living_snapshots(id.chunk.volume);
+        self.store.keeps(id, |era| living.newest_before(era))
+    }
+
+    fn living_snapshots(&self, volume: VolumeId) -> LivingSnapshots {
+        self.fence.read().expect("no panic under the lock").eras_of(volume).living.clone()
+    }
+
+    /// Asks for the checkpoint that frees the slots of removed maps.
+    fn ask_for_freeing(&self) {
+        if self.store.ending() > 0 {
+            self.freed.notify_one();
+        }
     }
 }
 

@@ -8,7 +8,7 @@
 
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
-use spline_types::{ChunkId, ChunkRange, VolumeId};
+use spline_types::{ChunkId, ChunkIndex, ChunkRange, VolumeId};
 use std::collections::BTreeMap;
 
 const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
@@ -51,7 +51,9 @@ impl Freshness {
 
     /// Forgets a deleted volume, which is never written again.
     pub fn forget(&mut self, volume: VolumeId) {
-        self.chunks.retain(|chunk, _| chunk.volume != volume);
+        let [first, last] =
+            [0, u32::MAX].map(|index| ChunkId { volume, index: ChunkIndex::new(index) });
+        self.chunks.extract_if(first..=last, |_, _| true).for_each(drop);
     }
 
     /// Returns when the pieces of a chunk were last changed, at the latest.
@@ -69,7 +71,6 @@ impl Freshness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_types::ChunkIndex;
 
     const CHUNK: ChunkId = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(1) };
 

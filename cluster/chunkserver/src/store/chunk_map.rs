@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut};
 use smallvec::SmallVec;
 use spline_types::limits::{CHUNK_BLOCKS, CHUNK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
+use std::sync::Arc;
 
 pub use super::part_layout::{Location, PART_BLOCKS, Slot};
 
@@ -261,6 +262,31 @@ impl Map {
         let bases = self.splits.iter().map(|split| (split.part.into(), split.base));
         let all = self.slots.iter().copied().enumerate().chain(bases);
         all.filter(|(_, slot)| *slot < SLOTS_MAX).map(|(part, slot)| (part, Slot(slot)))
+    }
+
+    /// Counts the slots of the maps of one chunk, each once. A lost one counts for each part.
+    pub fn count_slots(maps: impl Iterator<Item = Arc<Self>>) -> u64 {
+        // Neighbours share most of their slots, so only what differs is collected.
+        let (mut tops, mut bases) = ([NOWHERE; PARTS], [NOWHERE; PARTS]);
+        let mut found = Vec::new();
+        let mut note = |last: &mut u32, part: usize, number: u32| {
+            if std::mem::replace(last, number) != number && number != NOWHERE {
+                found.push((part, number));
+            }
+        };
+        for map in maps {
+            for (part, (last, number)) in tops.iter_mut().zip(&map.slots).enumerate() {
+                note(last, part, *number);
+            }
+            for split in &map.splits {
+                let part = usize::from(split.part);
+                note(&mut bases[part], part, split.base);
+            }
+        }
+
+        found.sort_unstable();
+        found.dedup();
+        found.len() as u64
     }
 
     /// Returns the runs of a range of blocks, which cover it exactly.

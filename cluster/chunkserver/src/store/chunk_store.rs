@@ -8,18 +8,26 @@
 //! as damaged until they are written or restored from a peer.
 //!
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
-//! begins in [`apply`], a read in [`snapshot_views`]. [`space`] counts slots, and
-//! [`merge`] joins those of split parts.
+//! begins in [`apply`], a read in [`snapshot_views`]. [`space`] tells which slots a change needs,
+//! [`totals`] counts them, and [`merge`] joins those of split parts. [`dead_maps`] drops maps, and
+//! [`checkpoints`] frees them.
 
 mod apply;
+mod checkpoints;
+mod dead_maps;
+mod map_table;
 mod merge;
 mod snapshot_views;
 mod snapshots;
 mod space;
+mod steps;
+mod totals;
 
 pub(crate) use apply::{Change, PartsInSlots};
+pub use checkpoints::UnsyncedChanges;
 pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
+pub(crate) use steps::Steps;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
 use super::chunk_map::{Map, Slot};
@@ -27,10 +35,11 @@ use super::map_history::MapId;
 use super::slot_io::Page;
 use super::{Disk, SlotIo, StoreError};
 use bytes::Bytes;
+use checkpoints::{Checkpoints, DetachedMaps};
+use map_table::MapTable;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
-use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, Era, VolumeId};
+use spline_types::{ChunkId, ChunkIndex, ChunkRange, CopysetId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::Instant;
 
@@ -39,49 +48,52 @@ const ZEROS_STEP: u32 = 1 << 20;
 static ZEROS: [u8; ZEROS_STEP as usize] = [0; ZEROS_STEP as usize];
 const _: () = assert!(ZEROS_STEP.is_multiple_of(CHUNK_BLOCK_BYTES));
 
+/// After a chunk has lost a map, so many of the others are searched for split parts. If there are
+/// more, the merges do that in the background.
+const SEARCHED_MAPS_MAX: usize = 8;
+
 /// The maps of all chunks of a copyset at one point in time.
 pub type Maps = BTreeMap<MapId, Arc<Map>>;
-
-type Chunks = BTreeMap<MapId, Arc<Chunk>>;
 
 /// The chunks of one copyset.
 pub struct ChunkStore {
     disk: Arc<Disk>,
     copyset: CopysetId,
     changes: Arc<Changes>,
-    chunks: RwLock<Chunks>,
+    chunks: RwLock<MapTable>,
     /// Held while the content of a chunk changes, and while a checkpoint begins.
     change_lock: Mutex<()>,
-    counted: Mutex<BTreeMap<ChunkId, space::SlotCount>>,
-    durable: Arc<Mutex<DurableMaps>>,
+    totals: Mutex<totals::Totals>,
+    checkpoints: Arc<Mutex<Checkpoints>>,
+    /// Since the last checkpoint began.
+    detached: Mutex<DetachedMaps>,
+    sweeps: dead_maps::Sweeps,
     /// Held during a round of merges.
     merging: tokio::sync::Mutex<()>,
 }
 
 impl Drop for ChunkStore {
     fn drop(&mut self) {
-        self.changes.unmerged.clear(&self.disk.slabs);
+        self.forget_background_work();
     }
 }
 
-/// The maps of the durable checkpoint.
-struct DurableMaps {
-    /// Checkpoints with a lower number are older.
-    number: u64,
-    maps: Maps,
+/// The iterator of [`ChunkStore::chunks_from`].
+struct Chunks<'a> {
+    store: &'a ChunkStore,
+    next: Option<ChunkId>,
 }
 
-/// What a checkpoint must make durable, captured by [`ChunkStore::unsynced`].
-pub struct UnsyncedChanges {
-    disk: Arc<Disk>,
-    /// Chunks with doubtful blocks.
-    doubtful: Vec<Arc<Chunk>>,
-    pages: BTreeSet<Page>,
-    changes: Arc<Changes>,
-    durable: Arc<Mutex<DurableMaps>>,
-    number: u64,
-    /// The maps of all chunks.
-    pub maps: Maps,
+impl Iterator for Chunks<'_> {
+    type Item = ChunkId;
+
+    fn next(&mut self) -> Option<ChunkId> {
+        let ChunkId { volume, index } = self.next.take()?;
+        let found = self.store.shared().chunk_from(volume, index)?;
+        let after = found.index.get().checked_add(1);
+        self.next = after.map(|index| ChunkId { volume, index: ChunkIndex::new(index) });
+        Some(found)
+    }
 }
 
 /// A chunk that is looked at by work which goes through all chunks. The checksums that this reads
@@ -107,40 +119,6 @@ impl Drop for Visit {
     }
 }
 
-impl UnsyncedChanges {
-    /// Marks unexplained blocks as damaged. Called if the checkpoint covers all entries that are
-    /// applied again after a start.
-    pub fn end_doubts(&mut self) {
-        self.pages.extend(self.doubtful.iter().flat_map(|chunk| chunk.end_doubts()));
-    }
-
-    /// Makes everything durable that the maps name.
-    ///
-    /// # Errors
-    /// `Short`, after which it may be called again. `Io`, after which the data may be lost.
-    pub async fn persist(&self) -> Result<(), StoreError> {
-        self.disk.io.persist(&self.pages).await
-    }
-
-    /// Ends the names of slots that only earlier checkpoints had. Called once the new one, or a
-    /// newer one, is durable.
-    pub fn release(&self) {
-        let mut durable = self.durable.lock().expect("no panic under the lock");
-        if durable.number <= self.number {
-            *durable = DurableMaps { number: self.number, maps: self.maps.clone() };
-        }
-        drop(durable);
-
-        let mut all = self.changes.left_before.lock().expect("no panic under the lock");
-        let left: Vec<_> =
-            all.extract_if(..=self.number, |_, _| true).flat_map(|it| it.1).collect();
-        drop(all);
-
-        self.disk.slabs.note_ending(0, left.len());
-        self.disk.slabs.end_names(left);
-    }
-}
-
 impl ChunkStore {
     /// Makes the chunks of the last checkpoint, whose maps have claimed their slots.
     pub fn new(disk: Arc<Disk>, copyset: CopysetId, maps: &Maps) -> Self {
@@ -155,12 +133,33 @@ impl ChunkStore {
             changes,
             chunks,
             change_lock: Mutex::default(),
-            counted: Mutex::default(),
-            durable: Arc::new(Mutex::new(DurableMaps { number: 0, maps: maps.clone() })),
+            totals: Mutex::default(),
+            checkpoints: Arc::new(Mutex::new(Checkpoints::new(maps.clone()))),
+            detached: Mutex::default(),
+            sweeps: dead_maps::Sweeps::default(),
             merging: tokio::sync::Mutex::default(),
         };
-        store.note_splits(maps);
+        store.note_arrived(maps);
+        // The first heartbeat must not report too little.
+        store.recount_up_to(usize::MAX);
         store
+    }
+
+    /// Has the maps of a checkpoint or a replica transfer counted, merged, and dropped if they are
+    /// dead. The store must not be kept still.
+    fn note_arrived(&self, maps: &Maps) {
+        self.note_splits(maps);
+        maps.keys().for_each(|id| self.changes.maps.note_uncounted(id.chunk));
+
+        let kept = maps.keys().filter(|id| id.is_kept());
+        let volumes: BTreeSet<_> = kept.map(|id| id.chunk.volume).collect();
+        volumes.into_iter().for_each(|volume| self.begin_sweep(volume));
+    }
+
+    /// Tells the slabs that no room will come of it.
+    fn forget_background_work(&self) {
+        self.changes.unmerged.clear(&self.disk.slabs);
+        self.forget_sweeps();
     }
 
     /// Keeps the content of all chunks as it is until the result is dropped.
@@ -181,37 +180,37 @@ impl ChunkStore {
 
     /// Whether the chunk exists.
     pub fn has(&self, id: impl Into<MapId>) -> bool {
-        self.shared().contains_key(&id.into())
+        self.shared().get(id.into()).is_some()
     }
 
     /// Returns all chunks that have a living map.
     pub fn present(&self) -> Vec<ChunkId> {
-        self.shared().keys().filter(|id| !id.is_kept()).map(|id| id.chunk).collect()
+        self.shared().iter().filter(|(id, _)| !id.is_kept()).map(|(id, _)| id.chunk).collect()
     }
 
     /// Returns all maps, also the kept ones.
     pub fn keys(&self) -> Vec<MapId> {
-        self.shared().keys().copied().collect()
+        self.shared().iter().map(|(id, _)| id).collect()
     }
 
     /// Returns all maps of a chunk.
     pub fn keys_of(&self, chunk: ChunkId) -> Vec<MapId> {
-        self.shared().range(MapId::all_of(chunk)).map(|(id, _)| *id).collect()
+        self.shared().range(MapId::all_of(chunk)).map(|chunk| chunk.key()).collect()
     }
 
-    /// Returns the chunks of a volume that have any map.
-    pub fn chunks_of(&self, volume: VolumeId) -> BTreeSet<ChunkId> {
-        self.of_volume(volume).iter().map(|chunk| chunk.id()).collect()
+    /// Returns the chunks of a volume from `first` on that have any map. Each is looked up when it
+    /// is its turn.
+    pub fn chunks_from(
+        &self,
+        volume: VolumeId,
+        first: ChunkIndex,
+    ) -> impl Iterator<Item = ChunkId> + Send {
+        Chunks { store: self, next: Some(ChunkId { volume, index: first }) }
     }
 
     /// Returns the maps of which parts are lost.
     pub fn lost(&self) -> Vec<MapId> {
-        self.shared().values().filter(|chunk| chunk.has_lost()).map(|chunk| chunk.key()).collect()
-    }
-
-    /// Returns how many names of slots the next checkpoint ends.
-    pub fn ending(&self) -> usize {
-        self.changes.left.lock().expect("no panic under the lock").len()
+        self.shared().iter().filter(|(_, chunk)| chunk.has_lost()).map(|(id, _)| id).collect()
     }
 
     /// Reads a range.
@@ -344,14 +343,17 @@ impl ChunkStore {
         self.change(id, |chunk| chunk.discard(range, merge))
     }
 
-    /// Removes every chunk of a volume, and its snapshots.
-    pub fn delete_volume(&self, volume: VolumeId) {
-        self.of_volume(volume).iter().for_each(|chunk| self.remove(chunk.key()));
+    /// Adds a map, and returns the one that had its id. The store must be kept still.
+    fn insert(&self, id: MapId, chunk: Arc<Chunk>) -> Option<Arc<Chunk>> {
+        let before = self.exclusive().insert(id, chunk);
+        self.changes.maps.note_uncaptured(id);
+        self.changes.maps.note_uncounted(id.chunk);
+        before
     }
 
     /// Removes a chunk.
     pub fn remove(&self, id: impl Into<MapId>) {
-        let Some(chunk) = self.exclusive().remove(&id.into()) else { return };
+        let Some(chunk) = self.exclusive().remove(id.into()) else { return };
         self.leave(&chunk);
     }
 
@@ -361,22 +363,17 @@ impl ChunkStore {
         let slots = chunk.remove();
         self.disk.slabs.note_ending(slots.len(), 0);
         self.changes.left.lock().expect("no panic under the lock").extend(slots);
+        self.changes.maps.note_uncounted(chunk.id());
 
-        if self.maps_of(chunk.id()).iter().any(|other| other.map().has_splits()) {
+        let table = self.shared();
+        let may_have_splits = table
+            .range(MapId::all_of(chunk.id()))
+            .enumerate()
+            .any(|(searched, other)| searched >= SEARCHED_MAPS_MAX || other.map().has_splits());
+        drop(table);
+        if may_have_splits {
             self.changes.unmerged.add(chunk.id(), Some(Instant::now()), &self.disk.slabs);
         }
-    }
-
-    /// Replaces all chunks, because a checkpoint that has only the new ones is durable.
-    pub fn replace(&self, chunks: BTreeMap<MapId, Arc<Chunk>>) {
-        let _still = self.still();
-        let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
-        self.note_splits(&maps);
-        let number = self.changes.checkpoints.load(Ordering::Relaxed);
-        *self.durable.lock().expect("no panic under the lock") = DurableMaps { number, maps };
-
-        let before = std::mem::replace(&mut *self.exclusive(), chunks);
-        before.values().for_each(|chunk| self.disk.slabs.end_names(chunk.remove()));
     }
 
     /// Gives up a chunk that does not belong to the store.
@@ -384,40 +381,9 @@ impl ChunkStore {
         self.disk.slabs.end_names(chunk.remove());
     }
 
-    /// Returns what a checkpoint must make durable. Cheap.
-    pub fn unsynced(&self) -> UnsyncedChanges {
-        let _still = self.still();
-        let left = std::mem::take(&mut *self.changes.left.lock().expect("no panic under the lock"));
-        let number = self.changes.checkpoints.fetch_add(1, Ordering::Relaxed);
-        self.changes.left_before.lock().expect("no panic under the lock").insert(number, left);
-
-        let pages =
-            std::mem::take(&mut *self.changes.pages.lock().expect("no panic under the lock"));
-        let chunks = self.shared();
-        let maps = chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
-        let doubtful = chunks.values().filter(|chunk| chunk.has_doubts()).cloned().collect();
-        UnsyncedChanges {
-            disk: Arc::clone(&self.disk),
-            doubtful,
-            pages,
-            changes: Arc::clone(&self.changes),
-            durable: Arc::clone(&self.durable),
-            number,
-            maps,
-        }
-    }
-
-    /// Gives all space back. The store must not be used afterwards, and nothing durable may name
-    /// its chunks.
-    pub fn destroy(&self) {
-        self.replace(BTreeMap::new());
-        self.unsynced().release();
-        self.changes.unmerged.clear(&self.disk.slabs);
-    }
-
     /// Returns a chunk, or `None` if it does not exist.
     pub fn get(&self, id: impl Into<MapId>) -> Option<Arc<Chunk>> {
-        self.shared().get(&id.into()).cloned()
+        self.shared().get(id.into()).cloned()
     }
 
     /// Like [`ChunkStore::get`], for checks. They must not push the checksums that guests need out
@@ -455,7 +421,7 @@ impl ChunkStore {
             );
         }
         if is_new && !chunk.is_empty() {
-            self.exclusive().insert(id.into(), chunk);
+            self.insert(id.into(), chunk);
         } else if !is_new {
             self.remove_if_empty(&chunk);
         }
@@ -472,28 +438,14 @@ impl ChunkStore {
 
     /// All maps of a chunk, in order.
     fn maps_of(&self, chunk: ChunkId) -> Vec<Arc<Chunk>> {
-        self.shared().range(MapId::all_of(chunk)).map(|(_, chunk)| Arc::clone(chunk)).collect()
+        self.shared().range(MapId::all_of(chunk)).cloned().collect()
     }
 
-    /// All maps of a volume, in order.
-    fn of_volume(&self, volume: VolumeId) -> Vec<Arc<Chunk>> {
-        let first = MapId {
-            chunk: ChunkId { volume, index: ChunkIndex::default() },
-            until: Era::default(),
-        };
-        let chunks = self.shared();
-        chunks
-            .range(first..)
-            .take_while(|(id, _)| id.chunk.volume == volume)
-            .map(|(_, chunk)| Arc::clone(chunk))
-            .collect()
-    }
-
-    fn shared(&self) -> RwLockReadGuard<'_, Chunks> {
+    fn shared(&self) -> RwLockReadGuard<'_, MapTable> {
         self.chunks.read().expect("no panic under the lock")
     }
 
-    fn exclusive(&self) -> RwLockWriteGuard<'_, Chunks> {
+    fn exclusive(&self) -> RwLockWriteGuard<'_, MapTable> {
         self.chunks.write().expect("no panic under the lock")
     }
 }

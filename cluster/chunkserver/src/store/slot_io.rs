@@ -208,6 +208,11 @@ impl SlotIo {
         Ok(io)
     }
 
+    /// The runtime of the IO thread.
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.queue.runtime()
+    }
+
     /// Calls `work` until it has missed nothing.
     ///
     /// # Errors

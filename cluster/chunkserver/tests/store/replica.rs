@@ -222,7 +222,7 @@ impl Replica {
         let dir = &self.shared.dir;
         let meta = Meta::load(dir, COPYSET).expect("loads");
         audit.maps("the checkpoint", &meta.maps);
-        audit.maps("a chunk", &self.shared.store.unsynced().maps);
+        audit.maps("a chunk", &self.shared.store.unsynced().maps());
         audit.maps(
             "an arriving chunk",
             &IncomingMaps::load(dir, COPYSET, meta.position).expect("loads").maps,

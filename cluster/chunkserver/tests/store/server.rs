@@ -160,7 +160,7 @@ impl Server {
         for (id, copyset) in self.copysets.all() {
             let shared = copyset.shared();
             audit.maps("a checkpoint", &Meta::load(&shared.dir, id).expect("loads").maps);
-            audit.maps("a chunk", &shared.store.unsynced().maps);
+            audit.maps("a chunk", &shared.store.unsynced().maps());
         }
         assert_eq!(self.metrics.checksum_errors.get(), 0, "blocks were taken for damaged");
     }

@@ -230,7 +230,7 @@ impl Volume {
     fn diffs_are_complete(&self, shared: &Shared, era: Era) -> anyhow::Result<()> {
         let first = ChunkId { volume: self.id, index: ChunkIndex::default() };
         for older in self.living.iter().filter(|older| **older < era) {
-            let diff = shared.store.diff(first, *older, era);
+            let diff = crate::wait(shared.store.diff(first, *older, era));
             for number in 0..2 {
                 let listed = diff.iter().find(|chunk| chunk.index.get() as usize == number);
                 let [old, new] = [older, &era]
@@ -250,7 +250,7 @@ impl Volume {
     fn unchanged_is_equal(&self, shared: &Shared, era: Era) -> anyhow::Result<()> {
         let half = window().length() as usize / 2;
         for (base, old) in self.snapshots.range(..era).rev().take(8) {
-            let changes = shared.store.changes(self.id, era, *base);
+            let changes = crate::wait(shared.store.changes(self.id, era, *base));
             for (number, eighth) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
                 let backed_up = match changes
                     .iter()

@@ -1,5 +1,5 @@
-//! Brings back the space of dropped maps, discards and split parts: by a checkpoint, merges, and
-//! another checkpoint. An idle copyset makes no checkpoint by itself.
+//! Brings back the space of dead maps, discards and split parts: by dropping the maps, a
+//! checkpoint, merges, and another checkpoint. An idle copyset makes no checkpoint by itself.
 //!
 //! Started by the copyset. Must not know: why maps were dropped, what allows a merge. Invariants:
 //! `space_comes_back`.
@@ -8,6 +8,7 @@ use crate::replica::repair::is_replayed;
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::MergeObstacle;
+use futures_util::FutureExt;
 use spline_raft::Group;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,8 @@ const MERGE_POSTPONEMENT: Duration = Duration::from_secs(15);
 /// How often a checkpoint that waits looks whether the disk is full. Writes use up the last slots
 /// within a fraction of a second.
 const FULL_LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How often dead maps that wait look whether a replica transfer has been installed.
+const INSTALL_LOOK_EVERY: Duration = Duration::from_millis(100);
 
 struct Freeing {
     shared: Arc<Shared>,
@@ -43,12 +46,31 @@ struct Freeing {
 pub(super) async fn run(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     let freeing = Freeing { shared, group, server, is_merge_waiting: AtomicBool::default() };
     tokio::select! {
+        () = freeing.drop_dead_maps() => {}
         () = freeing.make_checkpoints() => {}
         () = freeing.merge_after_checkpoints() => {}
     }
 }
 
 impl Freeing {
+    async fn drop_dead_maps(&self) {
+        loop {
+            self.shared.store.until_may_have_dead().await;
+
+            // On the IO thread, writes have their turn after each step. Another thread could keep
+            // them from the store's locks until the last one.
+            let shared = Arc::clone(&self.shared);
+            let steps =
+                async move { shared.stop.run_until_cancelled(shared.drop_all_dead()).await };
+            if self.shared.store.disk().io.runtime().spawn(steps.boxed()).await.is_err() {
+                return;
+            }
+            if self.shared.store.may_have_dead() {
+                tokio::time::sleep(INSTALL_LOOK_EVERY).await;
+            }
+        }
+    }
+
     async fn make_checkpoints(&self) {
         let mut not_before = Instant::now();
         loop {

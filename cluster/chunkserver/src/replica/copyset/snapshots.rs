@@ -57,14 +57,14 @@ impl Copyset {
 
         let (store, era) = (&self.shared.store, command.view.era);
         let answer = if command.op == ChunkOp::Diff {
-            let diff = store.diff(command.chunk, base, era);
+            let diff = store.diff(command.chunk, base, era).await;
             self.ensure_valid_view(&ChunkCommand {
                 view: View { era: base, ..command.view },
                 ..command
             })?;
             encode_diff(&diff)
         } else {
-            encode_changes(&store.changes(command.chunk.volume, era, base))
+            encode_changes(&store.changes(command.chunk.volume, era, base).await)
         };
         self.ensure_valid_view(&command)?;
         Ok(Outcome::Data(vec![answer]))

@@ -51,7 +51,7 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
         let is_unchanged =
             chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
         if is_unchanged && after.digest == before.digest {
-            return true;
+            return !chunk.is_kept() || copyset.shared().keeps(chunk);
         }
     }
 }
@@ -99,7 +99,7 @@ pub(super) async fn bytes_differ(
                 || changed[part / (PIECE_BLOCKS / PART_BLOCKS) as usize] <= before.applied
         };
         if theirs.progress.applied >= before.begun && differing.iter().any(is_unchanged) {
-            return copyset.shared().store.has(chunk);
+            return copyset.shared().keeps(chunk);
         }
 
         tokio::time::sleep(LOOK_AGAIN).await;

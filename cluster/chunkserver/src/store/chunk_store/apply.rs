@@ -80,7 +80,7 @@ impl ChunkStore {
         let chunk = self.get(id).unwrap_or_else(|| {
             let chunk = self.chunk(id, Arc::default());
             chunk.set_history(self.new_history(id, change.now, is_layered));
-            self.exclusive().insert(id.into(), Arc::clone(&chunk));
+            self.insert(id.into(), Arc::clone(&chunk));
             chunk
         });
         self.keep(&chunk, change.now);

@@ -7,7 +7,7 @@
 //! *merge_writes_unused*: a merge writes only blocks that no map, checkpoint, replica transfer or
 //! log entry uses. So nothing reads a merge that a crash has torn.
 
-use super::{ChunkStore, Maps};
+use super::{ChunkStore, Maps, Steps};
 use crate::store::chunk::Chunk;
 use crate::store::chunk_map::{Parts, Slot};
 use crate::store::map_history::MapId;
@@ -102,13 +102,17 @@ impl ChunkStore {
         tokio::task::yield_now().await;
 
         let mut parts = Parts::default();
+        let mut maps = 0;
         for map in self.maps_of(chunk) {
             map.map().split_parts().for_each(|part| _ = parts.add(part));
+            maps += 1;
         }
 
         let (io, mut obstacle) = (&self.disk.io, None);
+        let mut steps = Steps::default();
         for part in parts.iter() {
             loop {
+                steps.visited(maps).await;
                 match io.retry(|| self.merge_part(chunk, part, postpones)).await? {
                     Attempt::Merged => io.until_room(true).await?,
                     Attempt::Ended(other) => break obstacle = obstacle.max(other),
@@ -170,7 +174,7 @@ impl ChunkStore {
         }
 
         // The entries after the checkpoint may be applied again to these blocks.
-        let durable = self.durable.lock().expect("no panic under the lock");
+        let durable = self.checkpoints();
         let recorded = durable.maps.range(MapId::all_of(maps[0].id()));
         let mut placements = recorded.flat_map(|(_, map)| map.layout(part).placements());
         let is_used =

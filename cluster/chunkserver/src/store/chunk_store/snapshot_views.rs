@@ -3,7 +3,7 @@
 //! Called by the copyset, while entries are applied. Must not know whether a snapshot is sealed or
 //! lives: the caller checks both.
 
-use super::ChunkStore;
+use super::{ChunkStore, Steps};
 use crate::store::chunk::Chunk;
 use crate::store::chunk_map::Map;
 use crate::store::map_history::MapId;
@@ -44,33 +44,49 @@ impl ChunkStore {
     }
 
     /// Compares all chunks of a snapshot with an older one, which need not live.
-    pub fn changes(&self, volume: VolumeId, snapshot: Era, base: Era) -> Vec<ChunkChanges> {
-        let view = View { era: snapshot, snapshot: true, layered: false };
-        let changes = |id: ChunkId| {
-            let viewed = std::iter::repeat_with(|| self.view(id, view))
-                .find(|viewed| self.is_current(viewed))?;
-            let (_, map) = viewed.found()?;
-            let changed =
-                if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
-            Some(ChunkChanges { index: id.index, changed, filled: map.filled() })
-        };
-        self.chunks_of(volume).into_iter().filter_map(changes).collect()
+    pub async fn changes(&self, volume: VolumeId, snapshot: Era, base: Era) -> Vec<ChunkChanges> {
+        let (mut all, mut steps) = (Vec::new(), Steps::default());
+        for id in self.chunks_from(volume, ChunkIndex::default()) {
+            all.extend(self.changes_of(id, snapshot, base));
+            steps.visited(1).await;
+        }
+        all
     }
 
-    /// Compares [`DIFF_CHUNKS`] chunks from `first` on between two snapshots, which must both live.
-    pub fn diff(&self, first: ChunkId, older: Era, newer: Era) -> Vec<ChunkDiff> {
-        let last = ChunkIndex::new(first.index.get().saturating_add(DIFF_CHUNKS - 1));
-        let keys = *MapId::all_of(first).start()..=ChunkId { index: last, ..first }.into();
-        let mut chunks: Vec<_> = self.shared().range(keys).map(|(id, _)| id.chunk).collect();
-        chunks.dedup();
+    fn changes_of(&self, id: ChunkId, snapshot: Era, base: Era) -> Option<ChunkChanges> {
+        let view = View { era: snapshot, snapshot: true, layered: false };
+        let viewed = std::iter::repeat_with(|| self.view(id, view))
+            .find(|viewed| self.is_current(viewed))?;
+        let (_, map) = viewed.found()?;
+        let changed =
+            if base < Era::FIRST { map.filled() } else { map.history.changed_after(base) };
+        Some(ChunkChanges { index: id.index, changed, filled: map.filled() })
+    }
 
-        let diff = |id: ChunkId| {
-            let _still = self.still();
-            let maps = self.maps_of(id).into_iter().map(|chunk| (chunk.key(), chunk.map()));
-            let between = maps.filter(|(key, map)| key.until > older && map.history.since <= newer);
-            diff_of(&between.collect::<Vec<_>>(), older, newer)
-        };
-        chunks.into_iter().filter_map(diff).filter(|diff| diff.blocks != ChangeBits::NONE).collect()
+    /// Compares [`DIFF_CHUNKS`] chunks from `first` on between two snapshots, which must both live
+    /// until it ends.
+    pub async fn diff(&self, first: ChunkId, older: Era, newer: Era) -> Vec<ChunkDiff> {
+        let last = ChunkIndex::new(first.index.get().saturating_add(DIFF_CHUNKS - 1));
+        let (mut all, mut steps) = (Vec::new(), Steps::default());
+        for id in self.chunks_from(first.volume, first.index) {
+            if id.index > last {
+                break;
+            }
+            let maps = self.maps_between(id, older, newer);
+            all.extend(diff_of(&maps, older, newer).filter(|it| it.blocks != ChangeBits::NONE));
+            steps.visited(maps.len().max(1)).await;
+        }
+        all
+    }
+
+    /// The maps of a chunk from that of one snapshot to that of a newer one.
+    fn maps_between(&self, chunk: ChunkId, older: Era, newer: Era) -> Vec<(MapId, Arc<Map>)> {
+        let Some(until) = older.next() else { return Vec::new() };
+        let _still = self.still();
+        let table = self.shared();
+        let later = table.range(MapId { chunk, until }..=chunk.into());
+        let maps = later.map(|chunk| (chunk.key(), chunk.map()));
+        maps.take_while(|(_, map)| map.history.since <= newer).collect()
     }
 
     fn candidate(&self, id: ChunkId, view: View) -> Option<Arc<Chunk>> {
@@ -81,7 +97,7 @@ impl ChunkStore {
     /// it began after it.
     pub(super) fn first_after(&self, chunk: ChunkId, snapshot: Era) -> Option<Arc<Chunk>> {
         let later = MapId { chunk, until: snapshot.next()? }..=chunk.into();
-        self.shared().range(later).next().map(|(_, chunk)| Arc::clone(chunk))
+        self.shared().range(later).next().cloned()
     }
 }
 

@@ -1,5 +1,4 @@
-//! Keeps the maps that snapshots need, drops them, and brings them back in a rollback. No data
-//! moves here.
+//! Keeps the maps that snapshots need, and brings them back in a rollback. No data moves here.
 //!
 //! Called by the state machine. Must not know: the log, which snapshots have names.
 //!
@@ -11,7 +10,7 @@
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
 use crate::store::map_history::{History, MapId, Moment};
-use spline_types::{ChangeBits, ChunkId, Era, VolumeId};
+use spline_types::{ChangeBits, ChunkId, Era};
 use std::sync::Arc;
 
 impl ChunkStore {
@@ -23,7 +22,7 @@ impl ChunkStore {
             // No later entry has written to these slots, so none can explain a mismatch.
             living.end_doubts();
             let kept = self.fork(living, id);
-            self.exclusive().insert(id, kept);
+            self.insert(id, kept);
             self.disk.kept_maps.inc();
             living.change_history(|history| history.change_bits = self.no_changes());
         }
@@ -48,24 +47,6 @@ impl ChunkStore {
     /// The change bits with which a map begins.
     fn no_changes(&self) -> Option<Box<ChangeBits>> {
         self.disk.slabs.redirects().then(|| Box::new(ChangeBits::NONE))
-    }
-
-    /// Drops the kept maps of a volume that no snapshot needs. `newest_before` returns the newest
-    /// living snapshot before an era.
-    pub fn drop_dead(&self, volume: VolumeId, newest_before: impl Fn(Era) -> Era) {
-        for chunk in self.of_volume(volume) {
-            let id = chunk.key();
-            let dead = chunk.map();
-            if id.is_kept() && newest_before(id.until) < dead.history.since {
-                let _still = self.still();
-                let next = self.first_after(id.chunk, id.until);
-                if let Some(next) = next.filter(|next| next.map().history.change_bits.is_some()) {
-                    next.change_history(|history| history.absorb(&dead.history));
-                }
-                self.remove(id);
-                self.disk.dropped_maps.inc();
-            }
-        }
     }
 
     /// Gives a chunk the content that it has in `snapshot`; with 0, removes it. Returns whether its
@@ -103,7 +84,7 @@ impl ChunkStore {
         };
 
         next.set_history(history);
-        let before = self.exclusive().insert(id.into(), next);
+        let before = self.insert(id.into(), next);
         before.iter().for_each(|before| self.leave(before));
         true
     }

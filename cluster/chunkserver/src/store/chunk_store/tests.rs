@@ -1,6 +1,8 @@
 //! The store against a model, with crashes: tables in memory are lost, and the log since the
 //! checkpoint is applied again.
 
+mod many_maps;
+
 use super::*;
 use crate::store::Slabs;
 use crate::store::chunk::Proof;
@@ -11,7 +13,9 @@ use crate::store::slot_io::tests::{Running, wait};
 use prometheus_client::metrics::counter::Counter;
 use proptest::prelude::*;
 use spline_types::limits::CHUNK_PART_BYTES as PART;
-use spline_types::{ChunkCommand, ChunkIndex, ChunkOp, ClusterLevel, Epoch, FenceTag, Seq, View};
+use spline_types::{
+    ChunkCommand, ChunkIndex, ChunkOp, ClusterLevel, Epoch, Era, FenceTag, Seq, View,
+};
 use std::os::unix::fs::FileExt;
 
 /// Three parts of a chunk.
@@ -71,10 +75,10 @@ impl Bench {
     }
 
     fn checkpoint(&self) -> Maps {
-        let mut unsynced = self.store.unsynced();
+        let unsynced = self.store.unsynced();
         wait(unsynced.persist()).expect("syncs");
         unsynced.release();
-        std::mem::take(&mut unsynced.maps)
+        unsynced.maps()
     }
 
     fn chunk(&self) -> Arc<Chunk> {
