@@ -58,6 +58,10 @@ pub(crate) struct Flatten {
     /// The clone, or the restored volume
     #[arg(value_parser = value::volume)]
     volume: VolumeName,
+    /// Begin even if it may not fit. It pauses when the pool or the tenant is 90 % full, and what
+    /// it has copied stays
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     waiting: WaitFlags,
 }
@@ -117,12 +121,12 @@ pub(crate) async fn run(command: TaskCommand, caller: &Caller) -> anyhow::Result
 /// # Errors
 /// As [`run`].
 pub(crate) async fn flatten(
-    Flatten { volume, waiting }: Flatten,
+    Flatten { volume, force, waiting }: Flatten,
     caller: &Caller,
 ) -> anyhow::Result<()> {
     let (client, output) = (caller.connect().await?, caller.output);
     let own = json!({ "volume": volume.as_str() });
-    match client.flatten(&volume).await? {
+    match client.flatten_with(&volume, force).await? {
         Some(task) => waiting.conclude(&client, task, own, output).await,
         None => was_done(own, format!("{volume} needs no parent"), output),
     }

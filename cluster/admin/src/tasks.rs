@@ -41,7 +41,12 @@ plain_message! {
 impl MdsClient {
     /// Begins a flatten, or finds the one under way. `None`: the volume has no layer.
     pub async fn flatten(&self, volume: &VolumeName) -> Result<Option<Task>> {
-        let request = pb::FlattenRequest { volume: volume.to_string() };
+        self.flatten_with(volume, false).await
+    }
+
+    /// The same. With `force` it begins even if it may not fit, and pauses when there is no room.
+    pub async fn flatten_with(&self, volume: &VolumeName, force: bool) -> Result<Option<Task>> {
+        let request = pb::FlattenRequest { volume: volume.to_string(), force };
         Ok(self.ensure(pb::tasks::Flatten, request).await?.task.map(Task::from))
     }
 

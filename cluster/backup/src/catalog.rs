@@ -5,6 +5,7 @@ use crate::format::{Label, Manifest};
 use crate::object_keys::{Key, Object, ROOT, ensure_name};
 use crate::store::each;
 use crate::{BackupId, BackupRef, Error, Family, Result, Store};
+use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{Era, Geometry, SegmentIndex, VolumeId};
 use std::collections::BTreeSet;
 
@@ -19,6 +20,8 @@ pub struct Info {
     pub label: Label,
     /// Bytes in the store of all data that it names.
     pub stored_bytes: u64,
+    /// The most bytes that this data takes in a volume.
+    pub data_bytes: u64,
     /// The segments that have data, in order.
     pub segments: Vec<SegmentIndex>,
 }
@@ -30,6 +33,9 @@ impl Info {
             era: manifest.era,
             label: manifest.label.clone(),
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
+            data_bytes: (manifest.segments.values())
+                .map(|segment| segment.stored.count() * u64::from(EIGHTH_BYTES))
+                .sum(),
             segments: manifest.segments.keys().copied().collect(),
         }
     }

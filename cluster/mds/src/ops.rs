@@ -17,6 +17,7 @@ pub(crate) mod moves;
 pub(crate) mod nvme;
 pub(crate) mod quotas;
 pub(crate) mod recovery;
+pub(crate) mod room;
 pub(crate) mod session;
 pub(crate) mod sites;
 pub(crate) mod snapshot;

@@ -1,11 +1,12 @@
 //! Chooses what leaves the trash before its time. Pure.
 //!
 //! A disk refuses writes when it is full, whatever room its pool has elsewhere. So the rule is
-//! about disks: while one is full, or more than [`PURGE_PERCENT`] full, the volume with data there
-//! that was deleted first is purged. Data that is on its way out does not count, so no more is
-//! purged than is needed, however long the space takes to come back. A volume whose data a clone
-//! or a kept snapshot would go on holding is left to a second pass, for disks that refuse writes:
-//! copysets do not tell what else it has, so its purge may free much or nothing.
+//! about disks: while one is full, or nearly so, the volume with data there that was deleted
+//! first is purged. The same holds for a tenant, whose trash counts towards its limit. Data that is
+//! on its way out does not count, so no more is purged than is needed, however long the space takes
+//! to come back. A volume whose data a clone or a kept snapshot would go on holding is left to a
+//! second pass, for disks and tenants that refuse writes: copysets do not tell what else it has, so
+//! its purge may free much or nothing.
 //!
 //! Clones in the trash also keep hidden snapshots, which count towards the limit of their source.
 
@@ -14,12 +15,11 @@ use spline_metadata::MetaState;
 use spline_metadata::record::snapshots::{SnapshotId, Stage};
 use spline_types::limits::{CHUNK_BYTES, VOLUME_SNAPSHOTS_MAX};
 use spline_types::ordered::set_of;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, PoolName, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// How full a disk may be while the trash has data there.
-pub const PURGE_PERCENT: u64 = 90;
 /// The snapshots that the trash leaves free for a volume. It is more than a script cuts between a
 /// purge and the removal of what that has released.
 const SPARE_SNAPSHOTS: usize = 64;
@@ -83,6 +83,44 @@ pub fn victims(state: &MetaState, topology: &Topology, pass: Pass, now: Instant)
     victims
 }
 
+/// The same for the limits of tenants.
+pub fn victims_of_tenants(state: &MetaState, topology: &Topology, pass: Pass) -> Vec<VolumeId> {
+    let (mut victims, mut chosen) = (Vec::new(), BTreeSet::new());
+    for row in state.tenants().iter() {
+        let Some(fill) = topology.fill_of_tenant(row) else { continue };
+        let limit = match pass {
+            Pass::Unneeded => fill.background_limit(),
+            Pass::LastResort => fill.limit.saturating_sub(1),
+        };
+        if fill.used <= limit {
+            continue;
+        }
+
+        let (tenant, bytes) = (row.tenant.id, |id: VolumeId| topology.bytes_of_volume(id));
+        let staying = state.ids_of(tenant).filter(|id| !is_leaving(state, *id));
+        let mut excess = staying.map(bytes).fold(0, u64::saturating_add).saturating_sub(limit);
+        let trashed = state.ids_of(tenant).filter(|id| state.in_trash(*id).is_some());
+        let stored = trashed.filter(|id| bytes(*id) > 0);
+
+        for (_, oldest) in set_of(stored.map(|id| (deleted_ms(state, id), id))) {
+            if excess == 0 {
+                break;
+            }
+            // The trash of another tenant stays, also if it has clones of a public snapshot.
+            let all = with_clones(state, vec![oldest])
+                .filter(|all| all.iter().all(|id| id.tenant() == tenant));
+            let alone = || (pass == Pass::LastResort).then(|| vec![oldest]);
+            for volume in all.or_else(alone).unwrap_or_default() {
+                if chosen.insert(volume) {
+                    victims.push(volume);
+                    excess = excess.saturating_sub(bytes(volume));
+                }
+            }
+        }
+    }
+    victims
+}
+
 /// The pools with a disk for which the trash is purged.
 pub fn nearly_full_pools(state: &MetaState, topology: &Topology, now: Instant) -> Vec<PoolName> {
     let is_nearly_full = |id| exceeded_limit(id, topology, Pass::Unneeded, now).is_some();
@@ -97,11 +135,13 @@ pub fn nearly_full_pools(state: &MetaState, topology: &Topology, now: Instant) -
 fn exceeded_limit(id: ChunkserverId, topology: &Topology, pass: Pass, now: Instant) -> Option<u64> {
     let report = topology.last_report(id).filter(|_| topology.is_up(id, now))?;
     let mut limit = match pass {
-        Pass::Unneeded => report.capacity / 100 * PURGE_PERCENT,
+        Pass::Unneeded => {
+            Fill::of_disk(report.used, report.capacity, report.spare).background_limit()
+        }
         Pass::LastResort => u64::MAX,
     };
     if report.full {
-        // Its spare space may be more than the rest.
+        // It may refuse writes below its limit, for example if its file system is full.
         limit = limit.min(report.used.saturating_sub(CHUNK_BYTES.into()));
     }
     (report.used > limit).then_some(limit)

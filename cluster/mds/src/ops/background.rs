@@ -24,7 +24,7 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
         match leaderships.current().await {
             Ok(leadership) => {
                 crate::ops::moves::tidy(&leadership).await;
-                crate::ops::mirrors::tidy(&leadership.context).await;
+                crate::ops::mirrors::space::tidy(&leadership).await;
                 leadership.trash.tidy().await;
                 leadership.snapshots.tidy().await
             }

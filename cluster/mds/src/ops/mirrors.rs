@@ -1,9 +1,10 @@
 //! Operations on mirrors for operators.
 //!
 //! Called by [`crate::service`]. [`spline_metadata::mirrors`] has the rules. Parts: [`rounds`]
-//! serves the workers. Must never know: generated types.
+//! serves the workers, [`space`] leaves room for guests. Must never know: generated types.
 
 pub(crate) mod rounds;
+pub(crate) mod space;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
@@ -17,9 +18,8 @@ use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand};
 use spline_metadata::mirrors::MIRROR_VOLUMES_MAX;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Role, ShortName};
 use spline_metadata::refusal::Refusal;
-use spline_scheduler::trash_purge::nearly_full_pools;
 use spline_types::ordered::set_of;
-use spline_types::{PoolName, TenantName, VolumeName};
+use spline_types::{TenantName, VolumeName};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -214,7 +214,7 @@ pub(crate) async fn promote(
 
 /// Nobody is primary from the start of a switchover to its end, so its last round must be possible.
 fn ensure_can_receive(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
-    rounds::ensure_room(context, mirror)?;
+    space::ensure_may_receive(context, mirror, true)?;
     context.meta_log.peek(|state| {
         let mut volumes = state.volumes_in(mirror);
         volumes.try_for_each(|volume| {
@@ -248,45 +248,6 @@ pub(crate) async fn demote(
         epochs.push(info.volume.epoch);
     }
     change(context, mirror.id, MirrorChange::Demote(epochs)).await.map(|()| true.into())
-}
-
-/// Forgets what is outdated, and has primaries give up their snapshots for disks that are nearly
-/// full. A round that gets on keeps its own.
-pub(crate) async fn tidy(context: &Context) {
-    let now = Instant::now();
-    let burdens = context.meta_log.peek(|state| {
-        context.mirrors().prune(state, now);
-        if state.mirrors().iter().next().is_none() || state.is_recovering() {
-            return Vec::new();
-        }
-
-        let pools = nearly_full_pools(state, &context.topology(), now);
-        let is_burden = |mirror: &&Mirror| {
-            let mut registry = context.mirrors();
-            let gets_on = state.sendable(mirror).is_some()
-                && registry.peer(mirror.id, now).is_some_and(|peer| !peer.is_paused)
-                && registry.of(mirror.id).problem.is_empty();
-            let has_snapshots =
-                mirror.point.iter().chain(&mirror.pending).any(|it| !it.is_given_up);
-            mirror.role == Role::Primary
-                && has_snapshots
-                && !gets_on
-                && pool_among(state, mirror, &pools).is_some()
-        };
-        Vec::from_iter(state.mirrors().iter().filter(is_burden).map(|mirror| mirror.id))
-    });
-
-    for id in burdens {
-        if let Err(refusal) = change(context, id, MirrorChange::GiveUp).await {
-            tracing::warn!(%refusal, "could not give up the snapshots of a mirror");
-        }
-    }
-}
-
-/// One of these pools in which a mirror has a volume.
-fn pool_among(state: &MetaState, mirror: &Mirror, pools: &[PoolName]) -> Option<PoolName> {
-    let mut own = state.volumes_in(mirror).map(|it| &state.pools().get(it.attributes.pool).name);
-    own.find(|pool| pools.contains(pool)).cloned()
 }
 
 /// The warning for whoever begins to use a side that may have no whole point.

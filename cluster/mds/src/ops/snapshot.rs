@@ -39,6 +39,7 @@ use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::lock::Mutex;
 use spline_types::{LabelChange, SnapshotName, VolumeName};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -56,6 +57,8 @@ pub(crate) struct Snapshots {
     collecting: Arc<tokio::sync::Mutex<()>>,
     unheld: Arc<Mutex<cleanup::Unheld>>,
     diff_client: Arc<diff_client::DiffClient>,
+    /// For each hidden cut of this leadership, the least that its volume has stored since.
+    least_stored: Arc<Mutex<BTreeMap<SnapshotId, u64>>>,
 }
 
 impl Snapshots {
@@ -71,6 +74,7 @@ impl Snapshots {
             collecting,
             unheld,
             diff_client: Arc::default(),
+            least_stored: Arc::default(),
         }
     }
 
@@ -208,6 +212,14 @@ impl Snapshots {
             Ok(false) => Err(Refusal::unavailable("the snapshot is being removed, ask again")),
             Err(refusal) => self.context.may_decide().await.and(Err(refusal)),
         }
+    }
+
+    /// Whether the end of a hidden snapshot may free space. One whose volume has not grown since the
+    /// cut has nothing that a guest has overwritten. Takes the lock of the topology.
+    pub(crate) fn may_hold_space(&self, state: &MetaState, id: SnapshotId) -> bool {
+        let stored = self.context.topology().bytes_of_volume(id.volume);
+        let least = self.least_stored.lock().get(&id).copied();
+        stored > least.filter(|_| state.volume(id.volume).is_some()).unwrap_or(0)
     }
 
     /// Ends the lease of a reader.

@@ -6,7 +6,8 @@
 //!
 //! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
 //! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
-//! restored volumes read; `store_survey` chooses the worker that tests a store.
+//! restored volumes read; `store_survey` chooses the worker that tests a store. `space` makes
+//! tasks wait for room.
 //! [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
@@ -14,6 +15,7 @@ pub(crate) mod backups;
 mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;
+mod space;
 pub(crate) mod store_queries;
 mod store_survey;
 pub(crate) mod stores;
@@ -72,10 +74,31 @@ impl Tasks {
         }
     }
 
-    /// Has a clone flattened. `None` if the volume has no layer.
-    pub(crate) async fn flatten(&self, name: &VolumeName) -> Result<Option<RowId>, Refusal> {
+    /// Has a clone flattened. `None` if the volume has no layer. With `force` it begins even if it
+    /// may not fit, and pauses when there is no room.
+    ///
+    /// # Errors
+    /// `NoSpace`; `NotFound`.
+    pub(crate) async fn flatten(
+        &self,
+        name: &VolumeName,
+        force: bool,
+    ) -> Result<Option<RowId>, Refusal> {
         self.may_change("a flatten").await?;
         let volume = self.volume(name).await?;
+        if !force {
+            self.context.meta_log.peek(|state| self.require_room(state, &volume))?;
+        }
+
+        let task = self.start_flatten(&volume).await?;
+        if let Some(id) = task.filter(|_| force) {
+            self.context.worker_registry().task_space.force(id);
+            self.news.notify_waiters();
+        }
+        Ok(task)
+    }
+
+    async fn start_flatten(&self, volume: &Volume) -> Result<Option<RowId>, Refusal> {
         if volume.lineage.layered {
             self.add(TaskCommand::Start(Work::Flatten(volume.id))).await.map(Some)
         } else {
@@ -129,6 +152,7 @@ impl Tasks {
             }
             Stage::Waiting => {
                 let obstacle = (state.obstacle(&task.work))
+                    .or_else(|| worker_registry.task_space.wait_of(id).map(str::to_owned))
                     .or_else(|| why_store_unseen(state, &worker_registry, &task.work));
                 task.error = obstacle.unwrap_or(task.error);
             }

@@ -8,6 +8,7 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
 use crate::ops::mirrors::rounds::{self, MirrorRef, News, Offered, Step};
+use crate::ops::mirrors::space;
 use crate::ops::sites::{self, SiteOrder, SiteReport};
 use crate::ops::snapshot::if_found;
 use crate::ops::soft_state::mirror_registry::{SideReport, SiteWorker};
@@ -19,6 +20,7 @@ use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::meet_reply;
 use spline_trust::Policy;
+use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, VolumeKind};
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -109,6 +111,8 @@ async fn receive(
             position: Some(pb::MirrorPosition { volume, offset }),
             volumes: volumes(state, mirror),
             holder: receiving.holder(),
+            writes_as_guest: space::priority_of(&leadership.context, state, mirror)
+                == SpacePriority::Guest,
         })
     })
 }

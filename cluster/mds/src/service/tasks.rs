@@ -25,7 +25,7 @@ async fn flatten_task(
     leadership: &Leadership,
     asked: pb::FlattenRequest,
 ) -> Result<pb::FlattenReply, Refusal> {
-    let id = leadership.tasks.flatten(&name(&asked.volume)?).await?;
+    let id = leadership.tasks.flatten(&name(&asked.volume)?, asked.force).await?;
     Ok(pb::FlattenReply { task: shown_if_any(leadership, id).await? })
 }
 

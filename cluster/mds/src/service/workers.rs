@@ -61,6 +61,9 @@ async fn finish(
     let (attempt, progress) = attempt(asked.attempt.unwrap_or_default());
     let ending = match asked.failure {
         None => Ending::Done(findings(asked.outcome.unwrap_or_default())),
+        Some(failure) if failure.no_space => {
+            return leadership.tasks.pause(attempt, progress).await.map(|()| pb::WorkReceipt {});
+        }
         Some(failure) if failure.transient => Ending::Hindered(clipped(&failure.message)),
         Some(failure) => Ending::Failed(clipped(&failure.message)),
     };
@@ -78,6 +81,7 @@ async fn answer(
     let reply = Reply {
         backups,
         segments,
+        data_bytes: asked.data_bytes,
         warnings,
         unwritable,
         same_as,

@@ -223,9 +223,6 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
     refused(lab.create("e@f", false).await, Code::InvalidArgument, "with @");
     refused(lab.remove("a", "maybe").await, Code::InvalidArgument, "maybe");
 
-    lab.report(Vec::new(), true).await;
-    refused(lab.cut("a@t").await, Code::ResourceExhausted, "chunkserver=1");
-
     for existed in [true, false] {
         lab.snapshots()
             .rename(pb::RenameSnapshotRequest { name: "b@s".into(), new_name: "t".into() })
@@ -237,6 +234,20 @@ async fn calls_may_be_repeated_and_wrong_ones_are_refused() {
         [lab.list("", false).await, lab.list("", true).await],
         ["b@t:1", "a@s:1 b@t:1 b@:2"]
     );
+}
+
+#[tokio::test]
+async fn a_full_disk_refuses_only_the_snapshots_of_its_own_volumes() {
+    let lab = Lab::new(LONG).await;
+    lab.close(lab.write("a").await).await;
+    lab.cut("a@s").await.unwrap();
+    lab.report(Vec::new(), true).await;
+
+    refused(lab.cut("a@t").await, Code::ResourceExhausted, "chunkserver=1");
+    refused(lab.cut("b@t a@t").await, Code::ResourceExhausted, "name=a");
+    lab.cut("b@t").await.unwrap();
+    lab.roll_back("a@s", false).await.unwrap();
+    assert!(lab.delete("a@s").await.existed);
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Tasks, backups and restores. The tests play the workers, and with them the store.
 
+mod space;
+
 use super::*;
 use pb::backups_client::BackupsClient;
 use pb::file_systems_client::FileSystemsClient;

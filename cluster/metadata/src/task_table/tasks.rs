@@ -122,19 +122,26 @@ impl MetaState {
     /// The attempt that should begin next. Flattens go first, because guests feel them. Tasks that
     /// keep failing go last, and take turns: each may hold a place for a while in vain.
     pub fn next_attempt(&self, now_ms: u64) -> Option<Attempt> {
-        self.next_attempt_of(now_ms, |_| true)
+        self.next_attempt_of(now_ms, |_, _| true)
     }
 
-    /// The same, among the tasks that do not depend on these stores.
-    pub fn next_attempt_without(&self, stores: &[&str], now_ms: u64) -> Option<Attempt> {
+    /// The same, without these tasks and those that depend on these stores.
+    pub fn next_attempt_without(
+        &self,
+        stores: &[&str],
+        tasks: &BTreeSet<RowId>,
+        now_ms: u64,
+    ) -> Option<Attempt> {
         let store_of = self.store_finder();
-        self.next_attempt_of(now_ms, |work| store_of(work).is_none_or(|it| !stores.contains(&it)))
+        self.next_attempt_of(now_ms, |id, work| {
+            !tasks.contains(&id) && store_of(work).is_none_or(|it| !stores.contains(&it))
+        })
     }
 
     fn next_attempt_of<'a>(
         &'a self,
         now_ms: u64,
-        fits: impl Fn(&'a Work) -> bool,
+        fits: impl Fn(RowId, &'a Work) -> bool,
     ) -> Option<Attempt> {
         let mut lanes = BTreeSet::new();
         // A longer pause than any shows that the clock was set back.
@@ -147,7 +154,7 @@ impl MetaState {
             .filter(|(id, task)| {
                 lanes.insert(task.work.lane()) && !pauses(task) && self.may_take(**id, task)
             })
-            .filter(|(_, task)| fits(&task.work))
+            .filter(|(id, task)| fits(**id, &task.work))
             .min_by_key(|(_, task)| rank(task))
             .map(|(id, task)| Attempt { task: *id, number: task.attempt + 1 })
     }

@@ -8,6 +8,7 @@ use anyhow::{Context, Error, Result, ensure};
 use futures_util::FutureExt;
 use spline_client::{SnapshotReader, VolumeWriter};
 use spline_rpc::mds as pb;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, Era, Fault, VolumeId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ pub(super) struct Receiver<'a> {
     mirror: pb::MirrorRef,
     attempt: u64,
     holder: String,
+    priority: SpacePriority,
     volumes: Vec<pb::MirrorVolume>,
     /// The volume that the last blocks were for, by its index.
     writer: Option<(u32, Arc<VolumeWriter>)>,
@@ -50,7 +52,7 @@ impl<'a> Receiver<'a> {
         let (mirror, attempt) = (mirror.clone(), rand::random());
         let asked =
             pb::ReceiveRequest { mirror: Some(mirror.clone()), round: Some(round), attempt };
-        let pb::ReceiveReply { position, volumes, holder } =
+        let pb::ReceiveReply { position, volumes, holder, writes_as_guest } =
             services.mds.ensure(pb::mirror_work::Receive, asked).await?;
 
         let receiver = Self {
@@ -58,6 +60,11 @@ impl<'a> Receiver<'a> {
             mirror,
             attempt,
             holder,
+            priority: if writes_as_guest {
+                SpacePriority::Guest
+            } else {
+                SpacePriority::Background
+            },
             volumes,
             writer: None,
             changes: JoinSet::new(),
@@ -126,7 +133,8 @@ impl<'a> Receiver<'a> {
             (volume.name.parse().map_err(Error::msg)?, VolumeId::new(volume.identity));
         let writer =
             self.services.shared.client.open_standby(&name, identity, &self.holder).await?;
-        Ok(Arc::clone(&self.writer.insert((index, Arc::new(writer))).1))
+        let writer = Arc::new(writer.with_priority(self.priority));
+        Ok(Arc::clone(&self.writer.insert((index, writer)).1))
     }
 
     async fn close_writer(&mut self) -> Result<()> {
@@ -163,9 +171,10 @@ fn within(range: ByteRange, size: u64) -> Option<ByteRange> {
 
 fn explain(fault: Fault) -> Error {
     match fault {
-        Fault::NoSpace => {
-            Error::msg("the standby is full: add disks there, or raise its tenant's limit")
-        }
+        Fault::NoSpace => Error::msg(
+            "the standby waits for space, because its pool or tenant is nearly full: add disks \
+                 there, or raise its tenant's limit",
+        ),
         fault => Error::new(fault).context("can not write the standby"),
     }
 }

@@ -67,6 +67,10 @@ impl Attempt {
         tracing::info!(task, attempt = self.number, kind, "attempt begins");
         let (outcome, failure) = match self.watched(&shared, order).await {
             Ok(outcome) => (Some(outcome), None),
+            Err(Failure(failure)) if failure.no_space => {
+                self.ended(&shared, "no_space");
+                (None, Some(failure))
+            }
             Err(Failure(failure)) => {
                 tracing::warn!(task, kind, error = failure.message, "attempt has failed");
                 (None, Some(failure))

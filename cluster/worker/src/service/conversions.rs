@@ -102,6 +102,7 @@ impl Failure {
             transient: error.is_transient(),
             not_found: matches!(error, Error::NotFound(_)),
             invalid: matches!(error, Error::Invalid(_)),
+            no_space: false,
         })
     }
 
@@ -126,9 +127,11 @@ impl From<Fault> for Failure {
                 .into(),
             _ => format!("{fault}: {}", fault.remedy()),
         };
-        Self::new(
+        Self(pb::WorkFailure {
             message,
-            matches!(fault, Fault::Unavailable(_) | Fault::NoSpace | Fault::Internal),
-        )
+            transient: matches!(fault, Fault::Unavailable(_) | Fault::NoSpace | Fault::Internal),
+            no_space: matches!(fault, Fault::NoSpace),
+            ..Default::default()
+        })
     }
 }

@@ -93,6 +93,7 @@ async fn find(
                 pinned => pinned?,
             };
             answer.segments = info.segments.iter().map(|index| index.get()).collect();
+            answer.data_bytes = Some(info.data_bytes);
         }
         Question::Unpin(pin) => store.unpin(&conversions::backup(pin.backup)?, &pin.user).await?,
     }

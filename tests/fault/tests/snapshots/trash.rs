@@ -31,7 +31,7 @@ fn a_server_that_starts_after_the_expiry_does_not_trust_its_clock() -> anyhow::R
 
 #[test]
 fn a_nearly_full_pool_purges_the_oldest_and_no_more() -> anyhow::Result<()> {
-    // Half of that is spare, so the guest's last write fills the disks.
+    // Half of that is spare, so 30 MiB make the disks nearly full.
     let sh = Shell::with_trash("capacity = \"64M\"\n")?;
     for (name, mib) in [("empty", 0), ("oldest", 16), ("newer", 8)] {
         sh.0.create_volume(name, "16M")?;
@@ -39,7 +39,7 @@ fn a_nearly_full_pool_purges_the_oldest_and_no_more() -> anyhow::Result<()> {
         sh.json(&format!("volume rm {name} --yes"))?;
     }
     sh.0.create_volume("guest", "20M")?;
-    write(&sh.0, "guest", 0, &vec![2; 8 * MIB + 4096])?;
+    write(&sh.0, "guest", 0, &vec![2; 6 * MIB])?;
 
     sh.until("df", |pools| {
         pools[0]["trash_bytes"] == 8 * MIB && pools[0]["used_bytes"].as_u64() < Some(20 << 20)
@@ -59,7 +59,7 @@ fn a_nearly_full_pool_keeps_a_volume_whose_data_a_clone_needs() -> anyhow::Resul
     }
     sh.script("spline clone image vm; spline volume rm image --yes; spline volume rm newer --yes")?;
     sh.0.create_volume("guest", "20M")?;
-    write(&sh.0, "guest", 0, &vec![2; 8 * MIB + 4096])?;
+    write(&sh.0, "guest", 0, &vec![2; 6 * MIB])?;
 
     sh.until("trash ls", |all| list(all).len() < 2)?;
     assert_eq!(sh.names("trash ls")?, "image");
@@ -89,7 +89,7 @@ fn a_deletion_in_a_nearly_full_pool_promises_nothing() -> anyhow::Result<()> {
     ensure!(delete()?.contains("brings it back"), "there is space");
 
     sh.0.create_volume("guest", "40M")?;
-    write(&sh.0, "guest", 0, &vec![2; 32 * MIB + 4096])?;
+    write(&sh.0, "guest", 0, &vec![2; 30 * MIB])?;
     eventually("the warning", || Ok(delete()?.contains("may purge it at once")))
 }
 
@@ -107,4 +107,26 @@ fn clones_in_the_trash_leave_their_source_room_for_snapshots() -> anyhow::Result
     assert_eq!(sh.names("trash ls c0")?, "", "the oldest goes first");
     ensure!(!sh.script("spline df")?.contains("nearly full"), "the pool has space");
     Ok(())
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_nearly_full_tenant_loses_only_its_own_oldest_trash() -> anyhow::Result<()> {
+        let sh = Shell::with_trash("")?;
+        sh.script("spline tenant add acme --size 64M --stored 16M")?;
+        for name in ["other", "acme/oldest", "acme/newer"] {
+            sh.0.create_volume(name, "4M")?;
+            write(&sh.0, name, 0, &vec![1; 4 * MIB])?;
+            sh.json(&format!("volume rm {name} --yes"))?;
+        }
+        sh.0.create_volume("acme/guest", "8M")?;
+        write(&sh.0, "acme/guest", 0, &vec![2; 7 * MIB])?;
+
+        sh.until("trash ls", |all| list(all).len() < 3)?;
+        let left = sh.names("trash ls")?;
+        ensure!(left.contains("other") && left.contains("acme/newer"), "{left}");
+        Ok(())
+    }
 }

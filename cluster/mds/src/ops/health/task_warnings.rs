@@ -130,6 +130,9 @@ impl Condition {
     ) {
         let stalled = |(id, task): (&RowId, &Task)| {
             let attempt = Attempt { task: *id, number: task.attempt };
+            if task.stage == Stage::Waiting && worker_registry.task_space.wait_of(*id).is_some() {
+                return None;
+            }
             let is_hindered = task.retry_ms > 0
                 && (task.stage == Stage::Waiting || worker_registry.progress(attempt).done == 0);
             let why = worker_registry.stall(attempt).or(is_hindered.then_some(&task.error))?;
@@ -145,6 +148,13 @@ impl Condition {
         let untold =
             state.task_table().open.iter().filter(|(_, task)| task.failures < FAILURES_TOLD);
         self.warn_of_some(Kind::TaskFailed, untold.filter_map(stalled));
+
+        let waiting = state.task_table().open.iter().filter(|(_, it)| it.stage == Stage::Waiting);
+        let paused = waiting.filter_map(|(id, task)| {
+            let why = worker_registry.task_space.wait_of(*id)?;
+            Some((id, format!("task {id} ({} of {}): {why}", task.work.kind(), task.target)))
+        });
+        self.warn_of_some(Kind::TaskWaitsForSpace, paused);
 
         let stores = state.task_table().stores().map(|store| &store.location);
         let unserved = stores.filter(|store| worker_registry.waits_for(store, now)).map(|store| {

@@ -2,7 +2,7 @@
 //!
 //! Each call names the site for which the worker speaks, and reaches only that site's mirrors.
 
-use super::{change, check_every, check_size_of_group, log, pool_among};
+use super::{change, check_every, check_size_of_group, log, space};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;
@@ -17,7 +17,6 @@ use spline_metadata::record::mirrors::{
     Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
 use spline_metadata::refusal::Refusal;
-use spline_scheduler::trash_purge::nearly_full_pools;
 use spline_types::volume_spec::Attributes;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
 use std::time::{Duration, Instant};
@@ -168,10 +167,7 @@ fn ensure_can_finish(
 fn note(context: &Context, mirror: &Mirror, news: &News) {
     let mut registry = context.mirrors();
     let observed = registry.of(mirror.id);
-    observed.unsent_bytes = news.unsent_bytes.unwrap_or(observed.unsent_bytes);
-    if let Some(problem) = &news.problem {
-        observed.problem.clone_from(problem);
-    }
+    observed.hear(news.unsent_bytes, news.problem.as_deref(), Instant::now());
 
     let Some(peer) = &news.peer else { return };
     observed.peer = Some((peer.clone(), Instant::now()));
@@ -236,6 +232,7 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
     })?;
 
     context.mirrors().of(at.id).attempted = Some(Instant::now());
+    context.meta_log.peek(|state| space::ensure_may_cut(context, state, &mirror))?;
     let (id, cut_ms) = (PointId(rand::random()), unix_ms());
     let cuts = leadership.snapshots.cut_all_hidden(&names).await?;
     if !cuts.iter().map(|cut| &cut.id.volume).eq(&mirror.volumes) {
@@ -248,6 +245,7 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
         is_last: mirror.role == Role::Demoting,
         ..Point::local(Content::Whole, cut_ms)
     };
+    context.mirrors().of(at.id).advance(Instant::now());
     change(context, at.id, MirrorChange::Cut(mirror.generation, point)).await?;
     context.mirrors().of(at.id).cut = Some((id, outlines));
     Ok(())
@@ -382,14 +380,7 @@ pub(crate) async fn advance(
     ensure_room(context, &mirror)
 }
 
-/// A standby leaves the last of the space to the guests of its own cluster.
-pub(super) fn ensure_room(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
-    let full = context.meta_log.peek(|state| {
-        pool_among(state, mirror, &nearly_full_pools(state, &context.topology(), Instant::now()))
-    });
-    full.map_or(Ok(()), |pool| {
-        Err(Refusal::no_space(format!(
-            "a disk of the standby is nearly full, add disks there: pool={pool}"
-        )))
-    })
+fn ensure_room(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
+    let is_switching = context.mirrors().is_switching(mirror.id, Instant::now());
+    space::ensure_may_receive(context, mirror, is_switching)
 }

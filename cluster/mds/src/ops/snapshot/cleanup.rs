@@ -30,6 +30,13 @@ impl Snapshots {
             .metrics
             .snapshots
             .set(self.context.meta_log.peek(|state| state.snapshots().tally()), readers);
+        self.context.meta_log.peek(|state| {
+            let topology = self.context.topology();
+            self.least_stored.lock().retain(|id, least| {
+                *least = topology.bytes_of_volume(id.volume).min(*least);
+                state.snapshots().get(*id).is_some()
+            });
+        });
         if self.may_change("tidying").await.is_err() {
             return;
         }

@@ -17,8 +17,8 @@ use spline_metadata::record::mirrors::Role;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_metadata::{MetaState, named};
-use spline_types::{SnapshotName, VolumeId, VolumeName};
-use std::collections::BTreeSet;
+use spline_types::{ChunkserverId, CopysetId, SnapshotName, VolumeId, VolumeName};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -173,6 +173,10 @@ impl Snapshots {
         volumes: &[VolumeName],
     ) -> Result<Vec<HiddenCut<'_>>, Refusal> {
         let ids = self.cut(volumes, Origin::Hidden, false).await?.ids;
+        for id in &ids {
+            let stored = self.context.topology().bytes_of_volume(id.volume);
+            self.least_stored.lock().insert(*id, stored);
+        }
         Ok(ids
             .into_iter()
             .map(|id| HiddenCut { snapshots: self, id, reader: Reader::Cutter })
@@ -233,12 +237,13 @@ impl Snapshots {
         origin: Origin,
         force: bool,
     ) -> Result<Attempt, Refusal> {
-        self.require_room(state)?;
+        let full = self.full_copysets(state);
         let (mut parts, mut open) = (Vec::new(), Vec::new());
         for (id, name) in wanted {
             let volume = state.volume(*id).ok_or_else(|| {
                 Refusal::not_found(format!("volume was deleted meanwhile: id={id}"))
             })?;
+            require_room(state, volume, &full)?;
             require_heard(state, volume, force)?;
             let part = Part {
                 id: SnapshotId { volume: *id, era: volume.lineage.era },
@@ -259,24 +264,21 @@ impl Snapshots {
     /// # Errors
     /// `NoSpace`, `InUse`.
     pub(crate) fn ensure_can_cut(&self, state: &MetaState, volume: &Volume) -> Result<(), Refusal> {
-        self.require_room(state).and_then(|()| require_heard(state, volume, false))
+        require_room(state, volume, &self.full_copysets(state))?;
+        require_heard(state, volume, false)
     }
 
-    fn require_room(&self, state: &MetaState) -> Result<(), Refusal> {
-        let topology = self.context.topology();
-        let mut servers = state
-            .chunkservers()
-            .filter(|row| !row.gone && state.copysets_of(row.id).next().is_some());
-        match servers
-            .find(|row| topology.last_report(row.id).map_or(row.full, |report| report.full))
-        {
-            None => Ok(()),
-            Some(full) => Err(Refusal::no_space(format!(
-                "a disk is full, and after a snapshot even overwriting takes space: add disks, or \
-                 delete volumes or snapshots: chunkserver={}",
-                full.id
-            ))),
-        }
+    /// The copysets that refuse guests, each with a full disk. Until a disk has had time to report
+    /// to this leader, its row tells.
+    fn full_copysets(&self, state: &MetaState) -> BTreeMap<CopysetId, ChunkserverId> {
+        let (topology, now) = (self.context.topology(), Instant::now().into_std());
+        let full = state.chunkservers().filter(|row| match topology.last_report(row.id) {
+            _ if row.gone => false,
+            Some(_) => topology.refuses_guests(row.id, now),
+            None => row.full && row.silent_since_ms == 0 && topology.is_starting(now),
+        });
+        let held = |disk: ChunkserverId| state.copysets_of(disk).map(move |(id, _)| (id, disk));
+        full.map(|row| row.id).flat_map(held).collect()
     }
 
     async fn attempt(
@@ -386,6 +388,29 @@ impl Snapshots {
             }
         }
     }
+}
+
+/// Refuses a volume that has data on a full disk (`full_is_local`).
+fn require_room(
+    state: &MetaState,
+    volume: &Volume,
+    full: &BTreeMap<CopysetId, ChunkserverId>,
+) -> Result<(), Refusal> {
+    // No guest writes after the last cut of a switchover, and nobody is primary without it.
+    let is_last = state.mirrors().of_volume(volume.id).is_some_and(|it| it.role == Role::Demoting);
+    if full.is_empty() || is_last {
+        return Ok(());
+    }
+
+    let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
+    copysets.find_map(|copyset| full.get(copyset)).map_or(Ok(()), |disk| {
+        Err(Refusal::no_space(format!(
+            "a disk of the volume is full, and after a snapshot even overwriting takes space: add \
+             disks, or delete volumes or snapshots: name={} pool={} chunkserver={disk}",
+            volume.name,
+            state.pools().get(volume.attributes.pool).name
+        )))
+    })
 }
 
 /// `None` unless the volume is the standby of a mirror.

@@ -4,7 +4,7 @@
 use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
-use spline_types::{Epoch, Era, VolumeId};
+use spline_types::{Epoch, Era, TenantId, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,10 @@ const PEER_SILENCE: Duration = Duration::from_secs(30);
 /// For how long a standby asks the primary to step down. A request that stayed would take effect
 /// at the next reboot of a guest.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
+/// A round whose sender has not reported progress for so long does not get on.
+const ROUND_SILENCE: Duration = Duration::from_secs(30);
+/// After so long, the reports show the space of snapshots that were given up.
+const FREEING_TIME: Duration = Duration::from_secs(10);
 /// Most workers that are remembered.
 const WORKERS_MAX: usize = 1024;
 
@@ -89,6 +93,36 @@ pub(crate) struct Observed {
     pub cut: Option<(PointId, Vec<Outline>)>,
     /// This point has all that was written until this time of the wall clock.
     pub current: Option<(PointId, u64)>,
+    /// When the pending round was cut, or has last made progress.
+    advanced: Option<Instant>,
+    /// Its worker has failed since.
+    has_failed: bool,
+    /// When its snapshots were last given up.
+    pub gave_up: Option<Instant>,
+    /// Why the last round had to give way although it got on. Its worker does not know.
+    pub shortage: Option<String>,
+}
+
+impl Observed {
+    /// Notes that a round is cut, or has made progress.
+    pub(crate) fn advance(&mut self, now: Instant) {
+        (self.advanced, self.has_failed) = (Some(now), false);
+    }
+
+    /// Takes what this site's worker tells. Only a sender tells the unsent bytes.
+    pub(crate) fn hear(&mut self, unsent_bytes: Option<u64>, problem: Option<&str>, now: Instant) {
+        self.unsent_bytes = unsent_bytes.unwrap_or(self.unsent_bytes);
+        if let Some(problem) = problem {
+            problem.clone_into(&mut self.problem);
+            self.shortage.take_if(|_| problem.is_empty());
+        }
+
+        match (unsent_bytes, problem.is_some_and(|it| !it.is_empty())) {
+            (Some(_), false) => self.advance(now),
+            (None, true) => self.has_failed = true,
+            _ => {}
+        }
+    }
 }
 
 pub(crate) struct MirrorRegistry {
@@ -192,6 +226,34 @@ impl MirrorRegistry {
         self.peer(id, now).is_none() && now >= self.since + PEER_SILENCE
     }
 
+    /// Whether the pending round gets on. The failure of an earlier one does not count.
+    pub(crate) fn gets_on(&self, id: MirrorId, now: Instant) -> bool {
+        let observed = self.mirrors.get(&id);
+        let advanced = observed.and_then(|it| it.advanced).unwrap_or(self.since);
+        now < advanced + ROUND_SILENCE
+            && observed.is_none_or(|it| !it.has_failed)
+            && self.peer(id, now).is_none_or(|peer| !peer.is_paused)
+    }
+
+    /// Whether a standby has asked for a switchover, or receives its last round.
+    pub(crate) fn is_switching(&self, id: MirrorId, now: Instant) -> bool {
+        let asked = self.mirrors.get(&id).and_then(|it| it.asked);
+        let peer = self.peer(id, now).and_then(|peer| peer.side);
+        asked.is_some_and(|at| now < at + REQUEST_TIME)
+            || peer.is_some_and(|side| side.role == Role::Demoting)
+    }
+
+    /// Whether a full tenant is about to get space back from a primary's hidden snapshots. Its
+    /// guests are not refused meanwhile. That ends, because a full tenant gets no new round.
+    pub(crate) fn is_freeing(&self, state: &MetaState, tenant: TenantId, now: Instant) -> bool {
+        let is_own = |it: &&Mirror| it.volumes.iter().any(|id| id.tenant() == tenant);
+        let primaries = state.mirrors().iter().filter(|it| it.role == Role::Primary);
+        primaries.filter(is_own).any(|mirror| {
+            let gave_up = self.mirrors.get(&mirror.id).and_then(|it| it.gave_up);
+            has_snapshots(mirror) || gave_up.is_some_and(|at| now < at + FREEING_TIME)
+        })
+    }
+
     /// What a mirror tells the other side.
     pub(crate) fn report(
         &mut self,
@@ -204,13 +266,15 @@ impl MirrorRegistry {
         let in_use = state.volume_in_use(mirror).map(|volume| volume.name.to_string());
         let observed = self.of(mirror.id);
         let obstacle = observed.obstacle.as_ref().filter(|(_, at)| now < *at + REQUEST_TIME);
+        let shortage = observed.shortage.as_ref().filter(|_| !observed.problem.is_empty());
+        let problem = obstacle.map(|(why, _)| why).or(shortage).unwrap_or(&observed.problem);
         SideReport {
             side: Some(state.side_of(mirror)),
             is_paused: mirror.pause.is_some(),
             wants_primary: observed.asked.is_some_and(|at| now < at + REQUEST_TIME),
             point_age,
             unsent_bytes: observed.unsent_bytes,
-            problem: obstacle.map_or(&observed.problem, |(why, _)| why).clone(),
+            problem: problem.clone(),
             in_use: in_use.unwrap_or_default(),
         }
     }
@@ -253,5 +317,60 @@ impl MirrorRegistry {
             }
         }
         Some(until_ms)
+    }
+}
+
+/// Whether a mirror keeps hidden snapshots.
+pub(crate) fn has_snapshots(mirror: &Mirror) -> bool {
+    mirror.point.iter().chain(&mirror.pending).any(|it| !it.is_given_up)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_metadata::record::mirrors::{Content, Point};
+    use spline_metadata::row_key::Key;
+
+    const ID: MirrorId = MirrorId(1);
+
+    #[test]
+    fn a_round_is_judged_by_its_own_progress() {
+        let start = Instant::now();
+        let mut registry = MirrorRegistry::new(start);
+        registry.of(ID).hear(None, Some("the line is down"), start);
+        assert!(!registry.gets_on(ID, start));
+
+        registry.of(ID).advance(start);
+        assert!(registry.gets_on(ID, start), "the failure was that of an earlier round");
+        assert_eq!(registry.of(ID).problem, "the line is down");
+
+        let later = start + ROUND_SILENCE;
+        registry.of(ID).hear(Some(0), Some("it waits for its turn"), later);
+        assert!(!registry.gets_on(ID, later));
+        registry.of(ID).hear(Some(7), None, later);
+        assert!(registry.gets_on(ID, later));
+    }
+
+    #[test]
+    fn a_full_tenant_is_spared_only_until_the_snapshots_of_its_mirror_are_freed() {
+        let (start, tenant) = (Instant::now(), TenantId::new(3));
+        let state_with = |is_given_up| {
+            let [name, site] = ["shop", "b"].map(|it| it.parse::<ShortName>().expect("a name"));
+            let mirror = Mirror {
+                volumes: vec![*tenant.volume_ids().end()],
+                point: Some(Point { is_given_up, ..Point::local(Content::Whole, 1) }),
+                ..Mirror::new(ID, name, site, Role::Primary, 0)
+            };
+            let row = serde_json::to_vec(&mirror).expect("encodes");
+            MetaState::from_rows([(Key::Mirror(ID), row)]).expect("sound")
+        };
+
+        let mut registry = MirrorRegistry::new(start);
+        assert!(registry.is_freeing(&state_with(false), tenant, start));
+        assert!(!registry.is_freeing(&state_with(false), TenantId::new(4), start));
+
+        registry.of(ID).gave_up = Some(start);
+        assert!(registry.is_freeing(&state_with(true), tenant, start));
+        assert!(!registry.is_freeing(&state_with(true), tenant, start + FREEING_TIME));
     }
 }

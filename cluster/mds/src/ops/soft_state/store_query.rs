@@ -33,6 +33,8 @@ pub(crate) struct Reply {
     pub backups: Vec<StoredBackup>,
     /// Where the pinned backup has data.
     pub segments: Vec<SegmentIndex>,
+    /// The most data that it has; `None` from an older worker.
+    pub data_bytes: Option<u64>,
     /// What a test has noticed.
     pub warnings: Vec<String>,
     /// Why a test or a pin could write nothing; empty if it could.

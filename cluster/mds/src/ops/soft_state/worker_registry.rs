@@ -5,6 +5,7 @@
 //! the log, generated types.
 
 mod sightings;
+mod task_space;
 
 use crate::ops::soft_state::store_query::{Addressee, Question, Reply, Sighting};
 use spline_metadata::record::tasks::{Attempt, Location, Progress};
@@ -14,6 +15,7 @@ use spline_types::ChunkserverId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use task_space::TaskSpace;
 use tokio::sync::oneshot;
 
 /// Workers call each second. After this much silence one counts as dead, and its tasks go to
@@ -73,6 +75,8 @@ struct PendingQuestion {
 
 /// The workers.
 pub(crate) struct WorkerRegistry {
+    /// What their tasks need, and which wait for it.
+    pub task_space: TaskSpace,
     members: Roster<u64, Member>,
     /// Workers that left recently. Their delayed polls must not register them again.
     departed: VecDeque<u64>,
@@ -89,6 +93,7 @@ impl WorkerRegistry {
         let members_max = WORKERS_MAX as usize;
         let terms = Terms { down_after: SILENCE, forgotten_after: SILENCE, members_max };
         Self {
+            task_space: TaskSpace::default(),
             members: Roster::new(terms, began),
             departed: VecDeque::new(),
             attempts: BTreeMap::new(),

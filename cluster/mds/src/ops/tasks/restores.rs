@@ -6,6 +6,7 @@ use super::store_queries::random_id;
 use crate::clock::unix_ms;
 use crate::ops::file_systems::tiers;
 use crate::ops::gateways::require_unreserved;
+use crate::ops::room;
 use crate::ops::soft_state::store_query::{Question, Reply, StoredBackup};
 use crate::ops::volume::{
     attributes_of_copy, check_count, check_name, check_size, difference, usual_pool,
@@ -37,7 +38,7 @@ impl Tasks {
     ///
     /// # Errors
     /// `Exists` if the name belongs to another volume; `NotFound` if the backup is deleted before
-    /// it is pinned.
+    /// it is pinned; `NoSpace` if its data does not fit, unless it is `lazy`.
     pub(crate) async fn restore(
         &self,
         store: &str,
@@ -88,12 +89,8 @@ impl Tasks {
             }
         }
 
-        Ok(Restored {
-            existed,
-            unpinned,
-            archived,
-            task: if lazy { None } else { self.flatten(name).await? },
-        })
+        let task = if lazy { None } else { self.start_flatten(&self.volume(name).await?).await? };
+        Ok(Restored { existed, unpinned, archived, task })
     }
 
     /// Refuses if an earlier restore has made this volume, and it may have other content by now.
@@ -145,7 +142,7 @@ impl Tasks {
     /// Returns whether the store took no pin.
     async fn pin_and_clone(
         &self,
-        StoredBackup { address, size, .. }: &StoredBackup,
+        StoredBackup { address, size, stored_bytes, .. }: &StoredBackup,
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<bool, Refusal> {
@@ -163,15 +160,27 @@ impl Tasks {
             } else {
                 Question::Pin(address.clone(), user)
             };
-            let Reply { segments, unwritable, .. } = self.ask(&address.store, question).await?;
+            let Reply { segments, unwritable, data_bytes, .. } =
+                self.ask(&address.store, question).await?;
+            // An older worker does not tell, and the stored bytes are compressed.
+            let bytes = data_bytes.unwrap_or(*stored_bytes).min(*size);
+            if !lazy {
+                self.require_room_to_restore(&clone, bytes)?;
+            }
+
             clone.layer.segments = segments
                 .into_iter()
                 .filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size)
                 .collect();
             clone.places = self.snapshots.place(&clone.layer.segments, clone.attributes.pool)?;
-            self.log(TaskCommand::Restore { pin, clone: Box::new(clone), lazy })
-                .await
-                .map(|_| !unwritable.is_empty())
+            self.log(TaskCommand::Restore { pin, clone: Box::new(clone), lazy }).await?;
+
+            let layer = |state: &MetaState| state.task_table().pins.get(&pin).map(|it| it.layer);
+            if let Some(layer) = self.context.meta_log.peek(layer) {
+                self.context.worker_registry().task_space.note_backup(layer, bytes);
+                self.context.meta_log.peek(|state| self.note_waits(state));
+            }
+            Ok::<_, Refusal>(!unwritable.is_empty())
         };
         let made = made.await;
 
@@ -180,6 +189,20 @@ impl Tasks {
             let _ = self.log(TaskCommand::Release(pin)).await;
         }
         made
+    }
+
+    fn require_room_to_restore(&self, clone: &NewClone, bytes: u64) -> Result<(), Refusal> {
+        let checked = self.context.meta_log.peek(|state| {
+            let tenant = state.tenants().id_for(clone.name.as_str());
+            room::require(&self.context, state, clone.attributes.pool, tenant, bytes, "the restore")
+        });
+        checked.map_err(|Refusal { message, .. }| {
+            Refusal::no_space(format!(
+                "{message}; with --lazy the volume reads from the backup, and spline flatten {} \
+                 --force then copies for as long as there is room",
+                clone.name
+            ))
+        })
     }
 
     /// Removes a pin that was left behind. Returns whether it was there.

@@ -398,7 +398,7 @@ fn tasks_that_keep_failing_go_last_and_a_store_can_be_passed_over() {
     let flatten = lab.log(Start(Work::Flatten(VOLUME)));
     let backup = lab.back_up("1");
     let other = lab.log(Start(Work::Sweep { store: "t".into(), all_clusters: false }));
-    let beside = lab.state.next_attempt_without(&["s"], lab.now).unwrap();
+    let beside = lab.state.next_attempt_without(&["s"], &Default::default(), lab.now).unwrap();
     assert_eq!(beside.task, other, "the flatten reads from that store too");
 
     for expected in [flatten, flatten, backup, backup, other, other, flatten, backup] {

@@ -55,6 +55,9 @@ impl Tasks {
             self.finish(attempt, progress, Ending::Silent).await?;
         }
         self.keep_up().await?;
+        if let Err(refusal) = self.give_way().await {
+            tracing::warn!(%refusal, "could not make a task give way to guests");
+        }
         Ok(context.meta_log.peek(|state| {
             let task_table = state.task_table();
             let stores = task_table.cleanups.values().map(|cleanup| &cleanup.backup.store);

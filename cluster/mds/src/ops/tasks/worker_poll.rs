@@ -11,6 +11,7 @@ use spline_metadata::command::tasks::{Ending, TaskCommand};
 use spline_metadata::record::tasks::{Attempt, Location, Progress};
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::Level;
+use spline_types::ordered::set_of;
 use std::time::{Duration, Instant};
 
 /// How long a poll waits for work. The next one brings new progress.
@@ -96,7 +97,7 @@ impl Tasks {
         Ok(Orders::default())
     }
 
-    fn counts(&self, attempt: Attempt) -> bool {
+    pub(super) fn counts(&self, attempt: Attempt) -> bool {
         self.context.meta_log.peek(|state| state.task_table().attempted(attempt).is_some())
     }
 
@@ -113,11 +114,11 @@ impl Tasks {
                     barred.push(row.location.name.as_str());
                 }
             }
-            if barred.is_empty() {
-                state.next_attempt(unix_ms())
-            } else {
-                state.next_attempt_without(&barred, unix_ms())
-            }
+
+            self.note_waits(state);
+            let open = state.task_table().open.iter();
+            let unfit = open.filter(|(id, task)| self.lacks_space(state, **id, task));
+            state.next_attempt_without(&barred, &set_of(unfit.map(|(id, _)| *id)), unix_ms())
         };
         let Some(attempt) = self.context.meta_log.peek(next) else {
             return Ok(None);

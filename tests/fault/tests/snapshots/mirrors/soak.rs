@@ -99,7 +99,7 @@ fn a_full_standby_keeps_its_point() -> Result<()> {
     let mut guest = Guest::start(&a, DB, &mut content)?;
     guest.work()?;
     a.warns("mirror_behind", "full")?;
-    b.refuses("mirror promote shop", "nearly full")?;
+    b.refuses("mirror promote shop", "the standby is full")?;
     guest.work()?;
 
     b.run("volume rm ballast --yes --purge")?;
