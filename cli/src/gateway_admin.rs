@@ -223,7 +223,7 @@ impl GatewayAdmin {
     /// Describes the volume to which a name leads. This call and the next ones fail like
     /// [`take_over`](Self::take_over).
     pub(crate) async fn locate(&self, volume: &str) -> anyhow::Result<LocatedVolume> {
-        let request = pb::LocateRequest { volume: volume.to_owned() };
+        let request = pb::LocateRequest { volume: volume.to_owned(), count_data: false };
         let reply = self.attempt(self.client.clone().locate(request)).await?;
         Ok(LocatedVolume {
             name: reply.volume.parse().map_err(anyhow::Error::msg)?,
@@ -232,6 +232,12 @@ impl GatewayAdmin {
             on_unavailable: reply.on_unavailable.parse().map_err(anyhow::Error::msg)?,
             limits: reply.limits.parse().map_err(anyhow::Error::msg)?,
         })
+    }
+
+    /// The bytes that a move of the volume would copy, or fewer if the gateway can not tell.
+    pub(crate) async fn allocated_bytes(&self, volume: &VolumeName) -> anyhow::Result<u64> {
+        let request = pb::LocateRequest { volume: volume.to_string(), count_data: true };
+        Ok(self.attempt(self.client.clone().locate(request)).await?.allocated_bytes)
     }
 
     /// Begins a move, or changes its rate.

@@ -229,6 +229,16 @@ pub trait Engine: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>>;
 
+    /// As [`Engine::execute`], for a copy for which no guest waits. The cluster refuses it space
+    /// well before it refuses guests (`background_never_fills`).
+    fn execute_in_background(
+        &self,
+        request: BlockRequest,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+        self.execute(request, payload)
+    }
+
     /// Returns whether the volume is a file that nebd may borrow.
     fn lends(&self) -> bool {
         false

@@ -11,6 +11,7 @@ mod steps;
 
 use crate::engine::{Content, Engine, OpenError};
 use crate::link::Links;
+use copy::allocated_bytes;
 use participant::Participant;
 pub(crate) use report::{Order, Report, State, Stop};
 use spline_types::lock::Mutex;
@@ -35,6 +36,7 @@ pub(crate) struct Mover {
 struct Move {
     report: watch::Sender<Report>,
     cancelled: CancellationToken,
+    must_give_way: CancellationToken,
 }
 
 impl Move {
@@ -68,6 +70,18 @@ impl Mover {
         let described = describe(&found.session.name, found.session.engine.as_ref());
         found.leave().await;
         Ok(described)
+    }
+
+    /// The space that a move of the volume needs at its destination, as far as it can be told soon.
+    pub(crate) async fn need_of(&self, name: &VolumeName) -> Result<u64, OpenError> {
+        let mut found = Participant::follow(&self.links.registry, name).await?;
+        let engine = Arc::clone(&found.session.engine);
+        let need = tokio::select! {
+            stop = found.stopped() => Err(OpenError::Unavailable(stop.to_string())),
+            bytes = allocated_bytes(engine.as_ref()) => Ok(bytes),
+        };
+        found.without_orders().leave().await;
+        need
     }
 
     /// Begins a move. If it is under way already, only sets its rate, in bytes per second.
@@ -104,8 +118,11 @@ impl Mover {
         }
 
         let report = Report { rate: rate.unwrap_or(0), last_stop, ..asked };
-        let cancelled = CancellationToken::new();
-        let new = Move { report: watch::Sender::new(report.clone()), cancelled };
+        let new = Move {
+            report: watch::Sender::new(report.clone()),
+            cancelled: CancellationToken::new(),
+            must_give_way: CancellationToken::new(),
+        };
         moves.push(new.clone());
         // On a thread of the links, whose connections to chunkservers it then shares.
         self.links.loops.spawn(&Default::default(), run(Arc::clone(&self.links), new));
@@ -122,7 +139,10 @@ impl Mover {
             };
             if orders.iter().all(|it| it.order != Some(*order)) {
                 known.cancelled.cancel();
-            } else if matches!(state, State::Done { .. } | State::Stopped(Stop::Failed(_))) {
+            } else if matches!(
+                state,
+                State::Done { .. } | State::Stopped(Stop::Failed(_) | Stop::NoSpace(_))
+            ) {
                 ended.push(Some(*order));
             }
         }
@@ -134,11 +154,18 @@ impl Mover {
         refused.collect()
     }
 
+    /// Ends the move to a volume whose space guests need, unless its switch has begun.
+    pub(crate) fn give_way(&self, destination: &VolumeName) {
+        let moves = self.moves.lock();
+        let its = moves.iter().filter(|it| it.report.borrow().destination == *destination);
+        its.for_each(|it| it.must_give_way.cancel());
+    }
+
     /// Ends the last move from or to a volume, unless its switch has begun. Returns how it ended.
     pub(crate) async fn cancel(&self, name: &VolumeName) -> Result<Report, OpenError> {
         let name = self.links.registry.served_as(name);
         let found = self.moves.lock().iter().rfind(|it| it.concerns(&name)).cloned();
-        let Move { report, cancelled } = found.ok_or_else(|| {
+        let Move { report, cancelled, .. } = found.ok_or_else(|| {
             OpenError::NotFound(format!(
                 "this gateway does not move the volume, see spline gateway status: volume={name}"
             ))
@@ -185,12 +212,12 @@ impl Mover {
     }
 }
 
-async fn run(links: Arc<Links>, Move { report, cancelled }: Move) {
+async fn run(links: Arc<Links>, Move { report, cancelled, must_give_way }: Move) {
     let metrics = &links.metrics.moves;
     let Report { source, destination, .. } = report.borrow().clone();
     metrics.running.inc();
 
-    let state = match steps::run(&links, &report, &cancelled).await {
+    let state = match steps::run(&links, &report, &cancelled, &must_give_way).await {
         Ok(pause) => {
             metrics.pause.observe(pause.as_secs_f64());
             info!(%source, %destination, ?pause, "volume has moved");

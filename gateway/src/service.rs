@@ -233,14 +233,23 @@ impl Service {
         request: Request<pb::LocateRequest>,
     ) -> Result<Response<pb::LocateReply>, Status> {
         let (name, mover) = (name(&request.get_ref().volume)?, Arc::clone(&self.mover));
+        let counts_data = request.get_ref().count_data;
         let describe = |name: &VolumeName, engine: &dyn Engine| pb::LocateReply {
             volume: name.to_string(),
             size_bytes: engine.geometry().size,
             block_size: engine.geometry().block_size.bytes(),
             on_unavailable: engine.traits().on_unavailable.to_string(),
             limits: engine.limits().borrow().to_string(),
+            allocated_bytes: 0,
         };
-        detached(async move { mover.locate(&name, describe).await }).await.map(Response::new)
+        let located = async move {
+            let mut reply = mover.locate(&name, describe).await?;
+            if counts_data {
+                reply.allocated_bytes = mover.need_of(&name).await?;
+            }
+            Ok::<_, OpenError>(reply)
+        };
+        detached(located).await.map(Response::new)
     }
 
     async fn start_move(

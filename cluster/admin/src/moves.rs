@@ -1,7 +1,7 @@
-//! The calls on moves within the cluster that keep the volume's name.
+//! The calls on moves within the cluster that keep the volume's name, and on room for others.
 
 use crate::MdsClient;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::volumes::{Volume, pool_field};
 use spline_rpc::mds as pb;
 use spline_types::{PoolName, VolumeName};
@@ -28,6 +28,21 @@ impl MdsClient {
             bytes_per_second: new.rate,
         };
         self.ensure(pb::moves::Start, request).await.map(Volume::from)
+    }
+
+    /// Refuses a move of `bytes` to a new name if they do not fit. An older server refuses none.
+    pub async fn check_room_for_move(
+        &self,
+        destination: &VolumeName,
+        pool: Option<&PoolName>,
+        bytes: u64,
+    ) -> Result<()> {
+        let (destination, pool) = (destination.to_string(), pool_field(pool));
+        let request = pb::CheckRoomRequest { destination, pool, bytes };
+        match self.ensure(pb::moves::CheckRoom, request).await {
+            Ok(_) | Err(Error::Unsupported { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Ends a move, and deletes its unfinished copy. Returns whether there was one.

@@ -5,6 +5,7 @@
 //! request), and IO continues without the metadata server: only new segments, opens and resizes
 //! wait for it.
 
+mod background;
 pub(crate) mod fanout;
 mod fencing;
 mod handover;
@@ -18,6 +19,7 @@ use super::{
     OpenError, OpenMode, OpenOptions,
 };
 use crate::config::Config;
+use background::InBackground;
 use bytes::Bytes;
 use fanout::Chunks;
 use futures_util::FutureExt;
@@ -435,11 +437,30 @@ impl ClusterSession {
         }
     }
 
+    #[inline]
+    fn addressed(&self, copyset: CopysetId, op: ChunkOp, span: Span) -> spline_client::Span {
+        let chunk = ChunkId { volume: self.id, index: span.chunk };
+        spline_client::Span { copyset, chunk, op, range: span.range }
+    }
+
+    /// Notices in the answer to a request that a newer session exists.
+    #[inline]
+    fn note_answer(&self, answer: &Result<EngineAnswer, Fault>) {
+        if *answer == Err(Fault::Fenced) && !self.handover.is_committed() {
+            self.lose();
+        }
+    }
+
     /// Marks the session as lost to a newer one: every later request fails.
     fn lose(&self) {
         self.client.fence();
         self.status.send_if_modified(|now| !std::mem::replace(&mut now.lost, true));
     }
+}
+
+#[inline]
+fn parts_of(payload: Bytes) -> Vec<Bytes> {
+    if payload.is_empty() { Vec::new() } else { vec![payload] }
 }
 
 impl Chunks for ClusterSession {
@@ -484,11 +505,7 @@ impl Chunks for ClusterSession {
         span: Span,
         payload: Bytes,
     ) -> Result<SpanAnswer, Fault> {
-        let chunk = ChunkId { volume: self.id, index: span.chunk };
-        let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
-        self.client
-            .execute(spline_client::Span { copyset, chunk, op, range: span.range }, payload)
-            .await
+        self.client.execute(self.addressed(copyset, op, span), parts_of(payload)).await
     }
 }
 
@@ -549,10 +566,22 @@ impl Engine for ClusterEngine {
         let session = Arc::clone(&self.session);
         Box::pin(async move {
             let answer = fanout::execute(&*session, request, payload).await;
-            if answer == Err(Fault::Fenced) && !session.handover.is_committed() {
-                session.lose();
-            }
+            session.note_answer(&answer);
             session.client.released().await;
+            answer
+        })
+    }
+
+    fn execute_in_background(
+        &self,
+        request: BlockRequest,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+        let chunks = InBackground { session: Arc::clone(&self.session) };
+        Box::pin(async move {
+            let answer = fanout::execute(&chunks, request, payload).await;
+            chunks.session.note_answer(&answer);
+            chunks.session.client.released().await;
             answer
         })
     }

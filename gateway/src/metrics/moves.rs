@@ -13,6 +13,8 @@ declare_metrics! {
         pub(crate) running: Gauge => "moves", "Moves of volumes that are under way";
         pub(crate) ended: Family<OutcomeLabel, Counter>
             => "moves_ended", "Moves that have ended, by outcome";
+        pub(crate) gave_way: Counter
+            => "moves_gave_way", "Moves that have ended for want of space";
         pub(crate) copied: Counter => "move_copied", "Data that moves have copied", Unit::Bytes;
         pub(crate) repeated: Counter
             => "move_mirrored", "Writes of guests that moves have repeated", Unit::Bytes;

@@ -2,8 +2,8 @@
 //! fast its guest writes.
 
 use super::report::Report;
-use crate::engine::EngineAnswer;
-use crate::session::repeater::{CopyError, Repeater, request};
+use crate::engine::{Engine, EngineAnswer};
+use crate::session::repeater::{CopyError, Repeater, ZERO, at_destination, request};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use prometheus_client::metrics::counter::Counter;
@@ -31,6 +31,8 @@ const BATCH_BYTES: u64 = 4 << 20;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// For how much lost time the rate makes up, because timers are late.
 const RATE_SLACK: Duration = Duration::from_millis(20);
+/// Longest time for counting a source's data. The caller waits for 30 s, also for the open.
+const COUNT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The allocation of a window.
 #[derive(PartialEq, Eq, Debug)]
@@ -72,11 +74,11 @@ fn head(range: Range<u64>, most: u64) -> Option<ByteRange> {
 
 /// The first ranges of the destination within `rest` that may have data. Shortens `rest`.
 pub(super) async fn next_data(
-    repeater: &Repeater,
+    destination: &dyn Engine,
     rest: &mut Range<u64>,
 ) -> Result<Vec<ByteRange>, CopyError> {
     while let Some(window) = head(rest.clone(), WINDOW_MAX / 4) {
-        let answer = repeater.at_destination(BlockOp::Status, window, Bytes::new()).await?;
+        let answer = at_destination(destination, BlockOp::Status, window, Bytes::new()).await?;
         let found =
             Allocation::of(window, answer).ok_or(CopyError::Destination(Fault::Internal))?;
         rest.start = found.end;
@@ -85,6 +87,33 @@ pub(super) async fn next_data(
         }
     }
     Ok(Vec::new())
+}
+
+/// Makes a destination read as zeros, which gives its space back.
+pub(super) async fn wipe(destination: &dyn Engine) -> Result<(), CopyError> {
+    let mut rest = 0..destination.geometry().size;
+    while !rest.is_empty() {
+        for range in next_data(destination, &mut rest).await? {
+            at_destination(destination, ZERO, range, Bytes::new()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The bytes that a copy of the source has to read. If counting fails or takes too long, those
+/// that were found until then.
+pub(super) async fn allocated_bytes(source: &dyn Engine) -> u64 {
+    let (mut rest, mut bytes) = (0..source.geometry().size, 0);
+    let give_up_at = Instant::now() + COUNT_LIMIT;
+
+    while let Some(window) = head(rest.clone(), WINDOW_MAX / 4) {
+        let asked = source.execute(request(BlockOp::Status, window), Bytes::new());
+        let Ok(Ok(answer)) = tokio::time::timeout_at(give_up_at, asked).await else { break };
+        let Some(Allocation { data, end }) = Allocation::of(window, answer) else { break };
+        bytes += data.iter().map(|range| range.end - range.start).sum::<u64>();
+        rest.start = end;
+    }
+    bytes
 }
 
 /// Copies the source to a destination that reads as zeros.

@@ -53,6 +53,9 @@ pub(crate) enum Stop {
     Interrupted(String),
     #[error("{0}")]
     Failed(String),
+    /// A failure after which the unfinished copy is wiped.
+    #[error("{0}")]
+    NoSpace(String),
 }
 
 impl Report {
@@ -85,8 +88,14 @@ impl State {
             Self::Done { .. } => "done",
             Self::Stopped(Stop::Cancelled) => "cancelled",
             Self::Stopped(Stop::Interrupted(_)) => "interrupted",
-            Self::Stopped(Stop::Failed(_)) => "failed",
+            Self::Stopped(Stop::Failed(_) | Stop::NoSpace(_)) => "failed",
         }
+    }
+}
+
+impl Stop {
+    pub(super) fn no_space_at_destination() -> Self {
+        Self::NoSpace("the destination has no space left for a copy".to_owned())
     }
 }
 
@@ -108,6 +117,10 @@ impl From<CopyError> for Stop {
             CopyError::Bypassed
             | CopyError::Source(Fault::Fenced)
             | CopyError::Destination(Fault::Fenced) => Self::Interrupted(error.to_string()),
+            CopyError::Source(Fault::NoSpace) => {
+                Self::NoSpace("the source has no space left for its guest".to_owned())
+            }
+            CopyError::Destination(Fault::NoSpace) => Self::no_space_at_destination(),
             _ => Self::Failed(error.to_string()),
         }
     }

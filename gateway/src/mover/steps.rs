@@ -10,21 +10,24 @@
 //!
 //! If the volume keeps its name, the switch is one command of the metadata server instead. The
 //! links then find the destination under the name and the identity that they know.
+//!
+//! A move that lacks space gives way: it ends, and wipes the destination. Its next attempt would do
+//! that anyway, and guests may need the space before (`background_never_fills`).
 
-use super::copy::{copy, next_data};
+use super::copy::{copy, next_data, wipe};
 use super::participant::{Participant, hold};
 use super::report::{Report, State, Stop};
 use crate::engine::{Content, OpenError, OpenOptions, path_of};
 use crate::link::Links;
 use crate::session::admission::Permit;
 use crate::session::registry::{HeldSession, ensure_content};
-use crate::session::repeater::{
-    CopyError, DESTINATION_LIMIT, Repeater, STALL_LIMIT, ZERO, request,
-};
+use crate::session::repeater::{CopyError, DESTINATION_LIMIT, Repeater, STALL_LIMIT, request};
 use crate::session::{Order, Session};
 use bytes::Bytes;
 use futures_util::FutureExt;
-use spline_types::{BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect};
+use spline_types::{
+    BlockOp, ByteRange, DiskTraits, MoveId, MoveRecord, Origin, Redirect, VolumeName,
+};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,11 +59,13 @@ struct Pause {
     requests: Permit,
 }
 
-/// Moves a volume. Returns for how long its guests were paused.
+/// Moves a volume. Returns for how long its guests were paused. `must_give_way` tells that guests
+/// need the space of the copy.
 pub(super) async fn run(
     links: &Links,
     report: &watch::Sender<Report>,
     cancelled: &CancellationToken,
+    must_give_way: &CancellationToken,
 ) -> Result<Duration, Stop> {
     let Report { source: name, order, .. } = report.borrow().clone();
     if order.is_none() {
@@ -91,6 +96,7 @@ pub(super) async fn run(
         () = cancelled.cancelled() => Err(Stop::Cancelled),
         stop = source.stopped() => Err(stop),
         stop = destination.stopped() => Err(stop),
+        () = must_give_way.cancelled() => Err(Stop::no_space_at_destination()),
         error = steps.repeater.failure() => Err(error.into()),
         paused = steps.until_equal() => paused,
     };
@@ -105,7 +111,57 @@ pub(super) async fn run(
         }
     };
     tokio::join!(source.leave(), destination.leave());
-    outcome
+
+    let id = steps.id;
+    drop(steps);
+    match outcome {
+        Err(Stop::NoSpace(why)) => Err(give_way(links, report, id, &why).await),
+        outcome => outcome,
+    }
+}
+
+/// Wipes the copy of a move that was given up for want of space, and says what to do.
+async fn give_way(links: &Links, report: &watch::Sender<Report>, id: MoveId, why: &str) -> Stop {
+    let Report { destination: name, order, .. } = report.borrow().clone();
+    links.metrics.moves.gave_way.inc();
+
+    // The messages about a move that keeps the name tell how to repeat or cancel it.
+    Stop::NoSpace(match (wipe_copy(links, &name, id).await, order) {
+        (Ok(false), _) => format!("{why}; free space and repeat the move"),
+        (Ok(true), Some(_)) => format!("{why}, so the unfinished copy was wiped; free space first"),
+        (Ok(true), None) => format!(
+            "{why}, so the unfinished copy was wiped; free space and repeat the move, or delete \
+             the empty {name}"
+        ),
+        (Err(stop), Some(_)) => format!("{why}, and the unfinished copy still takes space: {stop}"),
+        (Err(stop), None) => format!(
+            "{why}, and the unfinished copy still takes space; repeat the move, or delete {name}: \
+             {stop}"
+        ),
+    })
+}
+
+/// Returns false, and changes nothing, if somebody else has used the volume since this move has
+/// filled it (`one_valid_copy`).
+async fn wipe_copy(links: &Links, name: &VolumeName, id: MoveId) -> Result<bool, Stop> {
+    // A new session, which no late write of the copy can reach.
+    let mut destination = Participant::join(&links.registry, name, Content::Incomplete).await?;
+    let session = Arc::clone(&destination.session);
+    let record = session.engine.move_record();
+    if !record.is_destination_of(id) || record.incomplete_from().is_none() {
+        destination.without_orders().leave().await;
+        return Ok(false);
+    }
+
+    let wiped = tokio::select! {
+        biased;
+        stop = destination.stopped() => Err(stop),
+        wiped = wipe(session.engine.as_ref()) => wiped.map_err(Stop::from),
+    };
+    // Nor may a late request of the wipe reach the next attempt.
+    session.lifecycle.close();
+    destination.without_orders().leave().await;
+    wiped.map(|()| true)
 }
 
 async fn open_destination(
@@ -201,7 +257,7 @@ impl<'a> Steps<'a> {
         let record = engine.move_record();
         if record.incomplete_from() != Some(&self.source.name) {
             let mut all = 0..engine.geometry().size;
-            if record.origin.is_some() || !next_data(&self.repeater, &mut all).await?.is_empty() {
+            if record.origin.is_some() || !next_data(engine.as_ref(), &mut all).await?.is_empty() {
                 return Err(refused("has data"));
             }
         }
@@ -215,13 +271,8 @@ impl<'a> Steps<'a> {
 
     /// Removes what an earlier attempt has copied. Nobody knows what guests have changed since.
     async fn clear_destination(&self) -> Result<(), Stop> {
-        let mut rest = 0..self.ensure_equal_sizes()?;
-        while !rest.is_empty() {
-            for range in next_data(&self.repeater, &mut rest).await? {
-                self.repeater.at_destination(ZERO, range, Bytes::new()).await?;
-            }
-        }
-        Ok(())
+        self.ensure_equal_sizes()?;
+        Ok(wipe(self.destination.engine.as_ref()).await?)
     }
 
     /// Returns when every change of the source passes the repeater.

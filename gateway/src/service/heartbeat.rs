@@ -1,5 +1,6 @@
 //! The gateway's heartbeat. It tells the metadata server which keys this host can load, which old
-//! names its exports use, and how far its moves are. The answer has the moves to make.
+//! names its exports use, and how far its moves are. The answer has the moves to make, and
+//! those that must give way.
 //!
 //! A poll that fails is not logged as a warning: the server may be of an older build, and renewals
 //! already say when it is away. Moves go on meanwhile.
@@ -12,6 +13,7 @@ use spline_keys::KeyDir;
 use spline_link::Identity;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::{Call, Failure, Repeat, is_passing};
+use spline_types::VolumeName;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +46,9 @@ impl Heartbeat {
                 Ok(reply) => {
                     round = reply.round;
                     waiting = self.mover.follow(reply.moves.iter().filter_map(ordered).collect());
+                    let names =
+                        reply.give_way.iter().filter_map(|it| it.parse::<VolumeName>().ok());
+                    names.for_each(|destination| self.mover.give_way(&destination));
                     keys.advance(reply.key_round, &reply.keys).await;
                 }
                 Err(failure) => {

@@ -68,6 +68,19 @@ pub(crate) const fn request(op: BlockOp, range: ByteRange) -> BlockRequest {
     BlockRequest { id: RequestId::new(0), op, range, fua: false }
 }
 
+/// Executes a request at the destination of a move. Also a repeated write takes space as background
+/// work, because a refusal only ends the move.
+pub(crate) async fn at_destination(
+    destination: &dyn Engine,
+    op: BlockOp,
+    range: ByteRange,
+    payload: Bytes,
+) -> Result<EngineAnswer, CopyError> {
+    let done = destination.execute_in_background(request(op, range), payload);
+    let done = timeout(DESTINATION_LIMIT, done).await;
+    done.map_err(|_| CopyError::Silent(DESTINATION_LIMIT))?.map_err(CopyError::Destination)
+}
+
 impl Repeater {
     pub(crate) fn new(
         source: Arc<dyn Engine>,
@@ -160,11 +173,7 @@ impl Repeater {
         range: ByteRange,
         payload: Bytes,
     ) -> Result<EngineAnswer, CopyError> {
-        let done =
-            timeout(DESTINATION_LIMIT, self.destination.execute(request(op, range), payload));
-        done.await
-            .map_err(|_| CopyError::Silent(DESTINATION_LIMIT))?
-            .map_err(CopyError::Destination)
+        at_destination(self.destination.as_ref(), op, range, payload).await
     }
 
     /// Repeats changes up to this offset. Only then may the copy ask what is allocated there.

@@ -209,6 +209,7 @@ pub const RIGHTS: &[Right] = &[
     right(mds::sessions::TakeOver, Role::Gateway, "take a volume over as a gateway").and_tenants(),
     right(mds::sessions::RecordMove, Role::Gateway, "move a volume as a gateway").and_tenants(),
     scoped(mds::moves::Start, Role::Admin, "move a volume within the cluster"),
+    scoped(mds::moves::CheckRoom, Role::Reader, "ask whether a move fits").and_tenants(),
     scoped(mds::moves::Cancel, Role::Admin, "cancel a move within the cluster"),
     right(mds::moves::Complete, Role::Admin, "declare a move complete"),
     right(mds::moves::Switch, Role::Gateway, "switch a move as a gateway").and_tenants(),

@@ -303,8 +303,9 @@ impl Follower<'_> {
                 ..VolumeMove::default()
             });
         }
-        if !std::mem::replace(&mut self.is_prepared, true) {
+        if !self.is_prepared {
             self.prepare(&source).await?;
+            self.is_prepared = true;
         }
 
         let mut now = self.gateway.start_move(&source.name, self.destination, self.rate).await?;
@@ -412,7 +413,10 @@ impl Follower<'_> {
             VolumeSpec { block_size: BlockSize::from_bytes(source.block_size), ..self.asked() };
         spec.attributes.encrypt |= !old.key.is_empty();
         if let Some(found) = if_found(client.get(destination).await)? {
-            return ensure_as_asked(&found, &spec);
+            ensure_as_asked(&found, &spec)?;
+            // A move that fills it now only gets a new rate.
+            let is_open = found.session.is_some();
+            return if is_open { Ok(()) } else { self.ensure_room(source, None).await };
         }
 
         let inherited = (old.labels.iter())
@@ -422,11 +426,23 @@ impl Follower<'_> {
         let LocatedVolume { size, on_unavailable, limits, .. } = *source;
         (spec.size, spec.on_unavailable, spec.limits) =
             (Some(size), Some(on_unavailable), Some(limits));
+        self.ensure_room(source, spec.attributes.pool.as_ref()).await?;
         client.create_for_move(destination, &spec, Some(&source.name)).await?;
         if old.protected {
             client.protect(destination, true).await?;
         }
         Ok(())
+    }
+
+    /// Refuses a copy that does not fit into the cluster.
+    async fn ensure_room(
+        &self,
+        source: &LocatedVolume,
+        pool: Option<&PoolName>,
+    ) -> anyhow::Result<()> {
+        let bytes = self.gateway.allocated_bytes(&source.name).await?;
+        let client = self.caller.connect().await?;
+        Ok(client.check_room_for_move(self.destination, pool, bytes).await?)
     }
 }
 

@@ -83,7 +83,11 @@ impl NamedMove<'_> {
 
             let Some(running) = volume.moving.as_ref().filter(|it| it.copy_id == copy_id) else {
                 // Ids only grow, also if a further move has followed at once.
-                anyhow::ensure!(volume.id >= copy_id, "{name} has not moved: it was cancelled");
+                anyhow::ensure!(
+                    volume.id >= copy_id,
+                    "{name} has not moved: it was cancelled, by a command or because guests need \
+                     the space of its copy"
+                );
                 return Ok(volume);
             };
             match &running.state {

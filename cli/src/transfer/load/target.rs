@@ -11,6 +11,7 @@ use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::space::{BACKGROUND_PERCENT, SpacePriority};
 use spline_types::{ByteRange, ByteSize, Fault, SnapshotName, VolumeName};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -67,7 +68,8 @@ impl<'a> Target<'a> {
             rustix::system::uname().nodename().to_string_lossy(),
             unique()
         );
-        let writer = Arc::new(cluster.data.open_writer(name, &holder).await.map_err(refusal)?);
+        let writer = cluster.data.open_writer(name, &holder).await.map_err(refusal)?;
+        let writer = Arc::new(writer.with_priority(SpacePriority::Background));
         let zeros_from = writer.geometry().size;
         Ok(Self {
             cluster,
@@ -178,10 +180,21 @@ impl<'a> Target<'a> {
         let offset = range.start;
         let ended = task.await;
         self.under_way.pop_front();
-        self.written_bytes += ended?.with_context(|| {
-            format!("can not write the volume, see spline cluster status: offset={offset}")
+        self.written_bytes += ended?.map_err(|fault| {
+            anyhow::Error::from(fault).context(format!("{}: offset={offset}", advice(fault)))
         })?;
         Ok(())
+    }
+}
+
+/// What to do about a write that has failed.
+fn advice(fault: Fault) -> String {
+    match fault {
+        Fault::NoSpace => format!(
+            "a load stops when its pool or tenant is {BACKGROUND_PERCENT} % full, so that guests \
+             can go on; free space first, see spline df"
+        ),
+        _ => "can not write the volume, see spline cluster status".to_owned(),
     }
 }
 

@@ -4,13 +4,14 @@
 //! Called by [`crate::service`] and other operations. Must never know: generated types.
 
 use crate::ops::context::Context;
+use crate::ops::room;
 use crate::ops::soft_state::gateway_registry::{GatewayRegistry, Heartbeat, MoveStage, Rounds};
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_metadata::command::moves::MoveCommand;
 use spline_metadata::moves::NamedMove;
-use spline_metadata::record::Gateway;
 use spline_metadata::record::keys::KnownKey;
+use spline_metadata::record::{Gateway, Volume};
 use spline_metadata::refusal::Refusal;
 use spline_types::{Level, VolumeId, VolumeName};
 use std::time::{Duration, Instant};
@@ -28,6 +29,8 @@ pub(crate) struct Orders {
     pub rounds: Rounds,
     pub keys: Vec<KnownKey>,
     pub moves: Vec<MoveOrder>,
+    /// The destinations that the gateway fills, and that [`must_give_way`].
+    pub give_way: Vec<VolumeName>,
 }
 
 /// A move that a gateway is to make.
@@ -73,9 +76,24 @@ pub(crate) async fn poll(context: &Context, heartbeat: Heartbeat) -> Result<Orde
             true => state.wrapping_keys().to_vec(),
             false => state.keys_for(tenant).cloned().collect(),
         };
-        Ok(Orders { rounds: context.gateways().rounds(), keys, moves })
+
+        let is_its = |it: &&Volume| it.session.as_ref().is_some_and(|it| it.gateway.is(&gateway));
+        let filled = state.destinations().filter(is_its);
+        let give_way = filled
+            .filter(|it| must_give_way(context, state, it))
+            .map(|it| it.name.clone())
+            .collect();
+        Ok(Orders { rounds: context.gateways().rounds(), keys, moves, give_way })
     };
     context.meta_log.read(orders).await?
+}
+
+/// Whether a volume is the unfinished copy of a move, and holds space that guests soon need.
+pub(crate) fn must_give_way(context: &Context, state: &MetaState, volume: &Volume) -> bool {
+    if !volume.is_unfinished() || context.topology().bytes_of_volume(volume.id) == 0 {
+        return false;
+    }
+    room::of_volume(context, state, volume).is_critical
 }
 
 /// Has all gateways poll again at once.

@@ -1,27 +1,35 @@
 //! Moves that keep the name. The log has the intention, so a move goes on after any restart. A
-//! gateway copies the data; see [`super::gateways`].
+//! gateway copies the data; see [`super::gateways`]. Any move into the cluster must fit
+//! (`background_never_fills`).
 //!
 //! Called by [`crate::service`]. Must never know: generated types.
 
 use crate::clock::unix_ms;
-use crate::ops::gateways;
+use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::{
-    VolumeInfo, attributes_of_empty, check_count, difference, no_such_volume,
+    VolumeInfo, attributes_of_empty, check_count, difference, no_such_volume, resolve_attributes,
+    usual_pool,
 };
+use crate::ops::{gateways, room};
 use spline_metadata::MetaState;
 use spline_metadata::access::Operation;
 use spline_metadata::command::Command;
 use spline_metadata::command::moves::{MoveCommand, Switch};
 use spline_metadata::record::Volume;
 use spline_metadata::refusal::Refusal;
+use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::volume_spec::Attributes;
-use spline_types::{Epoch, VolumeId, VolumeName};
+use spline_types::{Epoch, PoolId, VolumeId, VolumeName};
 use std::time::{Duration, Instant};
 
 /// Longest wait of a switch for a snapshot that is being made. The guest waits meanwhile.
 const CUT_LIMIT: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// For so long a gateway may report that it has wiped a copy that must give way.
+const GIVE_WAY_LIMIT: Duration = Duration::from_secs(10);
+/// What a refusal for space names.
+const WHAT: &str = "the move";
 
 /// One session of a gateway.
 #[derive(Clone, Copy)]
@@ -42,7 +50,7 @@ pub(crate) async fn start(
     let plan = |state: &MetaState| {
         state.require_named_moves("a move that keeps the name")?;
         let source = state.volume_named(name).ok_or_else(|| no_such_volume(name))?;
-        first_step(state, source, asked, rate)
+        first_step(context, state, source, asked, rate)
     };
 
     if let Some(command) = context.meta_log.read(plan).await?? {
@@ -56,6 +64,7 @@ pub(crate) async fn start(
 }
 
 fn first_step(
+    context: &Context,
     state: &MetaState,
     source: &Volume,
     asked: &Attributes,
@@ -64,6 +73,9 @@ fn first_step(
     if let Some(running) = state.move_of(source.id) {
         state.permit(running.copy, Operation::FillByMove)?;
         if difference(asked, state, running.copy, None).is_none() {
+            if !running.replacement.error.is_empty() {
+                require_room_in(context, state, running.copy, least_need(context, state, source))?;
+            }
             return Ok(Some(MoveCommand::Repeat { copy: running.copy.id, rate }));
         }
     }
@@ -79,8 +91,54 @@ fn first_step(
 
     check_count(state)?;
     let attributes = attributes_of_empty(&wanted, state, &source.name)?;
+    let need = least_need(context, state, source);
+    room::require(context, state, attributes.pool, source.id.tenant(), need, WHAT)?;
+
     let rate = rate.unwrap_or(0);
     Ok(Some(MoveCommand::Begin { source: source.id, attributes, rate, now_ms: unix_ms() }))
+}
+
+/// What a copy of the volume takes at least. The reports do not tell which of its bytes only
+/// snapshots have, nor what it reads from layers. A copy that needs more gives way in time.
+fn least_need(context: &Context, state: &MetaState, source: &Volume) -> u64 {
+    let has_snapshots = state.snapshots().of_volume(source.id).next().is_some();
+    let known = if has_snapshots { 0 } else { context.topology().bytes_of_volume(source.id) };
+    known.min(source.size).max(CHUNK_PART_BYTES.into())
+}
+
+/// Refuses a copy of `bytes` to a destination that exists. What it has is wiped first.
+fn require_room_in(
+    context: &Context,
+    state: &MetaState,
+    destination: &Volume,
+    bytes: u64,
+) -> Result<(), Refusal> {
+    let (id, pool) = (destination.id, destination.attributes.pool);
+    let held = context.topology().bytes_of_volume(id);
+    match bytes.saturating_sub(held) {
+        0 => Ok(()),
+        need => room::require(context, state, pool, id.tenant(), need, WHAT),
+    }
+}
+
+/// Refuses a move of `bytes` to a new name if they do not fit.
+pub(crate) async fn check_room(
+    leadership: &Leadership,
+    destination: &VolumeName,
+    asked: &Attributes,
+    bytes: u64,
+) -> Result<(), Refusal> {
+    let context = &leadership.context;
+    let check = |state: &MetaState| {
+        if let Some(found) = state.volume_named(destination) {
+            return require_room_in(context, state, found, bytes);
+        }
+        let usual = usual_pool(state, destination, PoolId::DEFAULT);
+        let pool = resolve_attributes(asked, state, usual)?.pool;
+        let tenant = state.tenants().id_for(destination.as_str());
+        room::require(context, state, pool, tenant, bytes, WHAT)
+    };
+    context.meta_log.read(check).await?
 }
 
 /// Ends a move, and deletes its copy. Returns whether there was one.
@@ -91,11 +149,36 @@ pub(crate) async fn cancel(leadership: &Leadership, name: &VolumeName) -> Result
     let copy = context.meta_log.peek(|state| Some(state.move_of(source)?.copy.clone()));
     let Some(copy) = copy else { return Ok(false) };
 
+    delete_copy(context, &copy).await?;
+    tracing::info!(%name, "move is cancelled");
+    Ok(true)
+}
+
+async fn delete_copy(context: &Context, copy: &Volume) -> Result<(), Refusal> {
     context.meta_log.propose(Command::Moves(MoveCommand::Cancel(copy.id))).await?;
     context.leases().forget(copy.id, copy.epoch);
-    tracing::info!(%name, "move is cancelled");
     gateways::wake(context);
-    Ok(true)
+    Ok(())
+}
+
+/// Cancels the moves whose copy must give way, and which no gateway wipes: they wait, or have
+/// failed for another reason.
+async fn cancel_idle_in_the_way(context: &Context) {
+    let copies = context.meta_log.peek(|state| {
+        let all = state.named_moves().map(|it| it.copy).filter(|_| !state.is_recovering());
+        let certain = all.filter(|copy| state.move_in_doubt(copy).is_none());
+        let idle = certain
+            .filter(|copy| context.gateways().idle_for(copy.id, Instant::now()) >= GIVE_WAY_LIMIT);
+        Vec::from_iter(idle.filter(|copy| gateways::must_give_way(context, state, copy)).cloned())
+    });
+
+    for copy in copies {
+        let name = &copy.name;
+        match delete_copy(context, &copy).await {
+            Ok(()) => tracing::warn!(%name, "move is cancelled, guests need the space of its copy"),
+            Err(refusal) => tracing::debug!(%name, %refusal, "could not cancel a move for space"),
+        }
+    }
 }
 
 /// Declares that the move to a volume had switched before the metadata was restored.
@@ -142,7 +225,8 @@ pub(crate) async fn switch(
     Ok(())
 }
 
-/// Deletes the old copies whose last snapshot is gone, and notes which moves there are.
+/// Notes which moves there are. Deletes the old copies whose last snapshot is gone, and the new
+/// ones whose space guests need.
 pub(crate) async fn tidy(leadership: &Leadership) {
     let context = &leadership.context;
     let unneeded = context.meta_log.peek(|state| {
@@ -159,4 +243,5 @@ pub(crate) async fn tidy(leadership: &Leadership) {
             tracing::debug!(%name, %refusal, "could not delete the old copy of a moved volume");
         }
     }
+    cancel_idle_in_the_way(context).await;
 }

@@ -26,7 +26,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn poll(call: &Call, asked: pb::GatewayPollRequest) -> Result<pb::GatewayPollReply, Refusal> {
     let leadership = &*call.leadership;
     let origin = &call.origin;
-    let Orders { rounds, keys, moves } =
+    let Orders { rounds, keys, moves, give_way } =
         gateways::poll(&leadership.context, heartbeat(origin, asked)?).await?;
     let keys =
         keys.iter().map(|it| pb::NamedKey { name: it.name.to_string(), id: it.public.id().0 });
@@ -35,6 +35,7 @@ async fn poll(call: &Call, asked: pb::GatewayPollRequest) -> Result<pb::GatewayP
         key_round: rounds.keys,
         keys: keys.collect(),
         moves: moves.into_iter().map(order).collect(),
+        give_way: give_way.iter().map(ToString::to_string).collect(),
     })
 }
 

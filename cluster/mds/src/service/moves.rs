@@ -1,4 +1,4 @@
-//! The service `Moves`: moves within the cluster that keep the volume's name.
+//! The service `Moves`: moves within the cluster that keep the volume's name, and room for others.
 
 use super::routes::Routes;
 use super::scope::own_id;
@@ -14,6 +14,7 @@ use spline_types::limits::MOVE_RATE_MIN;
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .route(pb::moves::Start, start)
+        .route(pb::moves::CheckRoom, check_room)
         .route(pb::moves::Cancel, cancel)
         .route(pb::moves::Complete, complete)
         .route(pb::moves::Switch, switch)
@@ -31,6 +32,15 @@ async fn start(
         )));
     }
     Ok(volume(&moves::start(leadership, &name, &wanted, asked.bytes_per_second).await?))
+}
+
+async fn check_room(
+    leadership: &Leadership,
+    asked: pb::CheckRoomRequest,
+) -> Result<pb::CheckRoomReply, Refusal> {
+    let (destination, wanted) = (name(&asked.destination)?, attributes(&asked.pool, &[], false)?);
+    moves::check_room(leadership, &destination, &wanted, asked.bytes).await?;
+    Ok(pb::CheckRoomReply {})
 }
 
 async fn cancel(

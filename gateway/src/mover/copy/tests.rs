@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::engine::{Engine, EngineStatus, EngineTraits, OpenError};
-use crate::session::repeater::{STALL_LIMIT, ZERO};
+use crate::mover::report::Stop;
+use crate::session::repeater::STALL_LIMIT;
 use futures_util::future::{BoxFuture, join_all};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -17,12 +18,14 @@ struct Memory {
     /// Longest time before a request takes effect, and again before its answer.
     delay: Duration,
     fault: Option<Fault>,
+    /// It has space only for guests.
+    is_nearly_full: bool,
 }
 
 impl Memory {
     fn new(seed: u64) -> Self {
         let state = Arc::new(Mutex::new((vec![0; SIZE as usize], SmallRng::seed_from_u64(seed))));
-        Self { state, delay: Duration::from_millis(20), fault: None }
+        Self { state, delay: Duration::from_millis(20), fault: None, is_nearly_full: false }
     }
 
     fn wait(&self) -> tokio::time::Sleep {
@@ -86,6 +89,17 @@ impl Engine for Memory {
             this.wait().await;
             answer
         })
+    }
+
+    fn execute_in_background(
+        &self,
+        request: BlockRequest,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
+        if self.is_nearly_full && request.op == BlockOp::Write {
+            return Box::pin(std::future::ready(Err(Fault::NoSpace)));
+        }
+        self.execute(request, payload)
     }
 }
 
@@ -160,4 +174,33 @@ async fn a_destination_that_fails_or_hangs_ends_the_move_and_not_the_guest() {
         assert_eq!(repeater.ensure_intact(), Err(error));
         assert!(begun.elapsed() < 2 * STALL_LIMIT, "in simulated time");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_the_copy_nor_a_repeated_write_takes_the_space_of_guests() {
+    let (source, nearly_full) = (Memory::new(1), Memory { is_nearly_full: true, ..Memory::new(2) });
+    let (range, data) = (ByteRange::new(0, 4096).expect("a range"), Bytes::from(vec![1; 4096]));
+
+    let repeating = repeater(&source, &nearly_full);
+    repeating.advance(SIZE);
+    let written = Arc::clone(&repeating).execute(request(BlockOp::Write, range), data).await;
+    assert_eq!(written, Ok(EngineAnswer::Done));
+    repeating.catch_up().await;
+
+    let copied = repeater(&source, &nearly_full).copy(range).await;
+    for refused in [repeating.ensure_intact(), copied] {
+        assert!(matches!(refused.map_err(Stop::from), Err(Stop::NoSpace(_))), "{refused:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_need_is_what_is_allocated_and_a_wipe_gives_all_of_it_back() {
+    let volume = Memory { is_nearly_full: true, ..Memory::new(1) };
+    for at in [0, 5 * GRAIN_BYTES + 1, SIZE - 1] {
+        volume.state.lock().0[at as usize] = 1;
+    }
+    assert_eq!(allocated_bytes(&volume).await, 3 * GRAIN_BYTES);
+
+    assert_eq!(wipe(&volume).await, Ok(()));
+    assert_eq!(allocated_bytes(&volume).await, 0);
 }
