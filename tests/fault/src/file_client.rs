@@ -75,6 +75,19 @@ impl FileClient {
         self.receive()
     }
 
+    /// As [`Self::call`], but `None` if the call is refused for want of space.
+    ///
+    /// # Errors
+    /// As [`Self::receive`].
+    pub fn call_if_room(&mut self, call: Call) -> anyhow::Result<Option<Reply>> {
+        self.send(call)?;
+        match self.replies.recv_timeout(RECOVERY_LIMIT).context("no reply")? {
+            Ok(reply) => Ok(Some(reply)),
+            Err(Errno::NoSpace) => Ok(None),
+            Err(errno) => bail!("a call has failed: {errno:?}"),
+        }
+    }
+
     /// Makes a call that creates an inode.
     ///
     /// # Errors

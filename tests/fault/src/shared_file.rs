@@ -2,7 +2,7 @@
 
 use crate::file_client::{FileClient, new_inode};
 use crate::retry;
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use spline_fileclient::{Call, HandleId, Reply, WaitFor};
 use spline_files::{Create, FileType, IfExists, Ino, Query, Write};
 use std::net::SocketAddr;
@@ -26,12 +26,17 @@ impl SharedFile {
 
     /// Does not wait for the commit, as `close` does not.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<()> {
+        ensure!(self.write_if_room(offset, data)?, "the file system has no space: offset={offset}");
+        Ok(())
+    }
+
+    /// Likewise. Returns false if that is refused for want of space.
+    pub fn write_if_room(&mut self, offset: u64, data: &[u8]) -> anyhow::Result<bool> {
         let Self { handle, ino, .. } = *self;
         let write =
             Write { ino, offset: Some(offset), clears_setuid: false, data: data.to_vec().into() };
-        self.client
-            .call(Call::Write { handle, wait_for: WaitFor::Server, bypasses_pages: false, write })
-            .map(drop)
+        let call = Call::Write { handle, wait_for: WaitFor::Server, bypasses_pages: false, write };
+        Ok(self.client.call_if_room(call)?.is_some())
     }
 
     /// Leaves the part of `data` alone that lies behind the end of the file.

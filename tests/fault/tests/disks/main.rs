@@ -10,6 +10,7 @@ mod partial_writes;
 mod rebuilds;
 mod salvage;
 mod scrub;
+mod soak;
 mod swapped_disks;
 mod system;
 mod wrong_address;

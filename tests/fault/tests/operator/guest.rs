@@ -2,11 +2,12 @@
 
 use crate::model::{BLOCKS, Content, Disk};
 use anyhow::{Context, anyhow, ensure};
+use spline_fault::free_space::FreeSpace;
 use spline_fault::nvme_load::optimized;
 use spline_fault::retry;
 use spline_fault::shared_file::SharedFile;
 use spline_fault::workload::RECOVERY_LIMIT;
-use spline_harness::nbd::{Connection, Kind};
+use spline_harness::nbd::{Connection, Kind, errno};
 use spline_harness::nvme::{Command, Controller, Path};
 use spline_harness::virtio::{OpenOptions, VirtioDisk};
 use spline_harness::wait_until;
@@ -14,12 +15,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const BLOCK_BYTES: usize = 4096;
 /// Between two blocks, so that a move has several parts to copy.
 const STRIDE: u64 = 128 << 10;
 const PAUSE: Duration = Duration::from_millis(10);
+/// The status of NVMe for a write without space.
+const CAPACITY_EXCEEDED: u16 = 0x81;
 
 /// No two writes of a run have the same.
 static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
@@ -62,15 +65,20 @@ impl Device {
         if let Self::File(file) = self { file.unmount() } else { Ok(()) }
     }
 
-    /// Writes a block, or reads it into `data`.
-    fn transfer(&mut self, block: usize, data: &mut [u8], writes: bool) -> anyhow::Result<()> {
+    /// Writes a block, or reads it into `data`. Returns false if there may be no space for that.
+    fn transfer(&mut self, block: usize, data: &mut [u8], writes: bool) -> anyhow::Result<bool> {
         let (offset, length) = (block as u64 * STRIDE, BLOCK_BYTES as u32);
         match self {
-            Self::File(file) if writes => file.write(offset, data),
-            Self::File(file) => file.read(offset, data),
-            Self::Nbd(nbd) if writes => nbd.succeed(Kind::Write, offset, length, data).map(drop),
+            Self::File(file) if writes => file.write_if_room(offset, data),
+            Self::File(file) => file.read(offset, data).map(|()| true),
+            Self::Nbd(nbd) if writes => {
+                let (error, _) = nbd.call(Kind::Write, offset, length, data)?;
+                ensure!(matches!(error, 0 | errno::ENOSPC), "the write has failed: errno={error}");
+                Ok(error == 0)
+            }
             Self::Nbd(nbd) => {
-                nbd.succeed(Kind::Read, offset, length, &[]).map(|it| data.copy_from_slice(&it))
+                data.copy_from_slice(&nbd.read(offset, length)?);
+                Ok(true)
             }
             Self::Vhost(disk) => {
                 let (buffer, mut answers) = (disk.buffer(0, &[BLOCK_BYTES])?, Vec::new());
@@ -79,25 +87,31 @@ impl Device {
                     disk, 0, offset, &buffer, 0,
                 );
                 disk.reap(0, 1, RECOVERY_LIMIT, &mut answers)?;
-                ensure!(answers.iter().all(|it| it.result == 0), "the request has failed");
-                disk.take(0, data)
+                disk.take(0, data)?;
+                // Virtio has one status for all errors.
+                Ok(answers.iter().all(|it| it.result == 0))
             }
             // As Linux does, it repeats a command until a portal takes it.
             Self::Nvme(path, controller) => retry("a portal", || {
                 let mut connected =
                     controller.take().map_or_else(|| optimized(std::slice::from_ref(path)), Ok)?;
-                connected
-                    .io
-                    .succeed(Command::io(if writes { 1 } else { 2 }, offset, BLOCK_BYTES), data)?;
+                let command = Command::io(if writes { 1 } else { 2 }, offset, BLOCK_BYTES);
+                let status = connected.io.call(command, data)?.status;
+                ensure!(matches!(status, 0 | CAPACITY_EXCEEDED), "status={status:#x}");
                 *controller = Some(connected);
-                Ok(())
+                Ok(status == 0)
             }),
         }
     }
 
-    fn check(&mut self, block: usize, content: &Content) -> anyhow::Result<()> {
+    fn read(&mut self, block: usize) -> anyhow::Result<Vec<u8>> {
         let mut data = vec![0; BLOCK_BYTES];
-        self.transfer(block, &mut data, false)?;
+        ensure!(self.transfer(block, &mut data, false)?, "a read has failed: block={block}");
+        Ok(data)
+    }
+
+    fn check(&mut self, block: usize, content: &Content) -> anyhow::Result<()> {
+        let data = self.read(block)?;
         let (found, expected) = (u64::from_le_bytes(data[..8].try_into()?), content.stamps[block]);
         ensure!(
             data == bytes(expected),
@@ -111,11 +125,19 @@ impl Device {
         (0..BLOCKS).try_for_each(|block| self.check(block, content))
     }
 
-    fn work(&mut self, disk: &Disk) -> anyhow::Result<()> {
+    fn work(&mut self, disk: &Disk, free_space: &FreeSpace) -> anyhow::Result<()> {
         let (mut content, stamp) = (disk.lock(), NEXT_STAMP.fetch_add(1, SeqCst));
-        let block = rand::random_range(0..BLOCKS);
-        self.transfer(block, &mut bytes(stamp), true)?;
-        content.stamps[block] = stamp;
+        let (block, sent) = (rand::random_range(0..BLOCKS), Instant::now());
+        let is_written = self.transfer(block, &mut bytes(stamp), true)?;
+        ensure!(
+            is_written || free_space.excuses(sent),
+            "a write has failed although there is room"
+        );
+
+        // An earlier attempt of a refused write may have taken effect.
+        if is_written || self.read(block)? == bytes(stamp) {
+            content.stamps[block] = stamp;
+        }
         self.check(rand::random_range(0..BLOCKS), &content)
     }
 }
@@ -150,6 +172,7 @@ impl Guest {
         host: usize,
         address: Address,
         disk: Disk,
+        free_space: Arc<FreeSpace>,
     ) -> anyhow::Result<Self> {
         let (rounds, stops) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (at, own, counted, stopped) =
@@ -158,7 +181,7 @@ impl Guest {
             let mut device = Device::open(&at)?;
             device.check_all(&own.lock())?;
             while !stopped.load(SeqCst) {
-                device.work(&own)?;
+                device.work(&own, &free_space)?;
                 counted.fetch_add(1, SeqCst);
                 std::thread::sleep(PAUSE);
             }
@@ -177,7 +200,7 @@ impl Guest {
         guest.ensure_writes().map(|()| guest)
     }
 
-    /// Waits for one more write.
+    /// Waits for the answer to one more write.
     pub(crate) fn ensure_writes(&mut self) -> anyhow::Result<()> {
         let before = self.rounds.load(SeqCst);
         let has_ended = wait_until("the guest to write", RECOVERY_LIMIT, || {

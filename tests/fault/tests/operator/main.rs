@@ -5,6 +5,9 @@
 //! contain. So a guest never sees another volume's bytes or stale ones, nothing is lost that no
 //! command was meant to delete, and every guest goes on writing.
 //!
+//! On small disks, commands may be refused for space and guests may get ENOSPC. The rest holds as
+//! before, and deleting always makes the cluster healthy and writable again.
+//!
 //! A new feature adds its commands to `steps`, and their meaning to `model`. `SPLINE_SEED` repeats
 //! the choices of a run, but not its timing. `SPLINE_SOAK_SECONDS` makes it longer.
 
@@ -15,13 +18,14 @@ mod standby;
 mod steps;
 
 use anyhow::Context;
+use site::Disks;
 use spline_harness::rounds::{seed, soak_time};
 use std::time::{Duration, Instant};
 
-fn run(time: Duration) -> anyhow::Result<()> {
+fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
     let seed = seed()?;
     println!("SPLINE_SEED={seed}");
-    let mut operator = steps::Operator::start(seed)?;
+    let mut operator = steps::Operator::start(seed, disks)?;
 
     let begun = Instant::now();
     let mut checked = || {
@@ -37,7 +41,7 @@ fn run(time: Duration) -> anyhow::Result<()> {
 
 #[test]
 fn no_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
-    run(soak_time(Duration::from_secs(30))?)
+    run(Disks::Large, soak_time(Duration::from_secs(30))?)
 }
 
 mod soak {
@@ -45,6 +49,11 @@ mod soak {
 
     #[test]
     fn no_long_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
-        run(soak_time(Duration::from_mins(5))?)
+        run(Disks::Large, soak_time(Duration::from_mins(5))?)
+    }
+
+    #[test]
+    fn no_sequence_of_commands_on_full_disks_hangs_or_loses_data() -> anyhow::Result<()> {
+        run(Disks::Small, soak_time(Duration::from_mins(2))?)
     }
 }

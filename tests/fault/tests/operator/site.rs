@@ -27,12 +27,24 @@ pub(crate) struct Site {
     pub(crate) cluster: Cluster,
 }
 
+/// How much the first site can store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disks {
+    Large,
+    /// The operator fills them again and again.
+    Small,
+}
+
 /// What a command has said if it has succeeded, or why it was refused.
 pub(crate) type Said = Result<Value, String>;
 
 impl Site {
-    pub(crate) fn start() -> anyhow::Result<Self> {
-        let cluster = Cluster::for_moves()?.with_certificate()?;
+    pub(crate) fn start(disks: Disks) -> anyhow::Result<Self> {
+        let cluster = match disks {
+            Disks::Large => Cluster::for_moves()?,
+            Disks::Small => Cluster::for_moves_on_small_disks()?,
+        };
+        let cluster = cluster.with_certificate()?;
         let worker = cluster.start_site_worker()?;
         cluster.add_store("local")?;
         insist(

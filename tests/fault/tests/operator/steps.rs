@@ -1,13 +1,16 @@
 //! What the operator does.
 
+mod space;
+
 use crate::guest::{Address, Guest, verify};
 use crate::model::{Content, Disk, Done, Model, owner_of};
-use crate::site::{ROOMY, Said, Site};
+use crate::site::{Disks, ROOMY, Said, Site};
 use crate::standby::{FORBIDDEN, MIRROR, Standby};
 use anyhow::{Context, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
+use space::Space;
 use spline_fault::nvme_load::HOST;
 use spline_fault::operator::{list, restore_metadata, stop};
 use spline_fault::workload::RECOVERY_LIMIT;
@@ -61,6 +64,7 @@ pub(crate) struct Operator {
     mirrored: Option<Disk>,
     site: Site,
     model: Model,
+    space: Space,
     random: StdRng,
     /// Makes the names of snapshots and keys.
     count: u64,
@@ -70,16 +74,18 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    pub(crate) fn start(seed: u64) -> anyhow::Result<Self> {
+    pub(crate) fn start(seed: u64, disks: Disks) -> anyhow::Result<Self> {
         let (guests, model, story, successes) = Default::default();
-        let (site, random) = (Site::start()?, StdRng::seed_from_u64(seed));
+        let (site, random) = (Site::start(disks)?, StdRng::seed_from_u64(seed));
         let (standby, mirrored) = (Standby::start(&site)?, None);
-        Ok(Self { guests, standby, mirrored, site, model, random, count: 0, story, successes })
+        let (space, count) = (Space::new(disks), 0);
+        Ok(Self { guests, standby, mirrored, site, model, space, random, count, story, successes })
     }
 
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
         let (_, step) = *STEPS.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
         self.count += 1;
+        self.change_fill()?;
         step(self)?;
         self.guests.iter_mut().try_for_each(Guest::ensure_writes)
     }
@@ -90,11 +96,13 @@ impl Operator {
     }
 
     pub(crate) fn summary(&self) -> String {
-        format!("steps={} commands={} succeeded={:?}", self.count, self.story.len(), self.successes)
+        let Self { count, story, space, successes, .. } = self;
+        format!("steps={count} commands={} {space} succeeded={successes:?}", story.len())
     }
 
     /// Reads every volume and snapshot, and then what is in the trash.
     pub(crate) fn check_all(&mut self) -> anyhow::Result<()> {
+        self.check_way_out()?;
         while !self.guests.is_empty() {
             self.stop_guest()?;
         }
@@ -168,9 +176,13 @@ impl Operator {
                 let kind =
                     if words.len() == 2 || words[0] == "clone" { &words[..1] } else { &words[..2] };
                 *self.successes.entry(kind.join(" ")).or_default() += 1;
+                if words.starts_with(&["tenant", "rm"]) {
+                    self.forget_purged()?;
+                }
                 self.model.apply(&Done { words: &words, answer, content, id })?;
             }
             Err(why) => {
+                self.space.note_refusal(why);
                 self.story.last_mut().iter_mut().for_each(|it| **it += &format!("\n    {why}"))
             }
         }
@@ -257,16 +269,34 @@ impl Operator {
             let name = self.new_name();
             return self.attempt(&format!("fs create {name} 1G"));
         };
-        self.story.push(format!("mount {name}"));
         let disk = self.model.volumes[&name].disk.clone();
-        self.guests.push(Guest::start(&name, 0, self.mount_address(&name), disk)?);
+        // Its file may have to be created.
+        let is_empty = disk.lock().stamps.iter().all(|stamp| *stamp == 0);
+        if is_empty {
+            self.make_room()?;
+        }
+
+        self.story.push(format!("mount {name}"));
+        self.add_guest(&name, 0, self.mount_address(&name), disk)?;
         *self.successes.entry("mount".into()).or_default() += 1;
         Ok(())
     }
 
     fn check_file_system(&mut self) -> anyhow::Result<()> {
         let Some(name) = self.file_system() else { return Ok(()) };
+        self.make_room()?;
         self.must(0, &format!("fs check {name}"))
+    }
+
+    fn add_guest(
+        &mut self,
+        name: &str,
+        host: usize,
+        address: Address,
+        disk: Disk,
+    ) -> anyhow::Result<()> {
+        self.guests.push(Guest::start(name, host, address, disk, self.space.free_space())?);
+        Ok(())
     }
 
     fn start_guest(&mut self) -> anyhow::Result<()> {
@@ -308,7 +338,8 @@ impl Operator {
             }
             (None, true) => bail!("{name} has got a second writer"),
             (None, false) => {
-                self.guests.push(Guest::start(name, host, address, volume.disk.clone())?)
+                let disk = volume.disk.clone();
+                self.add_guest(name, host, address, disk)?;
             }
         }
         Ok(())
@@ -349,7 +380,7 @@ impl Operator {
 
         ensure!(guest.address.is_socket(), "{name} has got a second writer");
         guest.stop()?;
-        self.guests.push(Guest::start(&name, host, Address::Nbd(socket), guest.disk.clone())?);
+        self.add_guest(&name, host, Address::Nbd(socket), guest.disk.clone())?;
         self.end(guest)
     }
 
@@ -422,7 +453,10 @@ impl Operator {
         };
         let host = self.host();
         let said = self.insist(host, &format!("trash restore --id {id} --as {name}"))?;
-        ensure!(!said.is_err_and(|why| why.contains("no such volume")), "the trash has lost {id}");
+        if said.is_err_and(|why| why.contains("no such volume")) {
+            self.forget_purged()?;
+            ensure!(!self.model.trash.contains_key(&id), "the trash has lost {id}");
+        }
         Ok(())
     }
 
@@ -447,7 +481,19 @@ impl Operator {
 
     fn move_from(&mut self, name: &str) -> anyhow::Result<bool> {
         let (to, host) = (self.new_name(), self.host_of(name));
-        Ok(to != name && self.insist(host, &format!("volume move {name} {to}"))?.is_ok())
+        if to == name {
+            return Ok(false);
+        }
+
+        let Err(why) = self.insist(host, &format!("volume move {name} {to}"))? else {
+            return Ok(true);
+        };
+        ensure!(!why.contains("still takes space"), "the move has not given way: {why}");
+        if why.contains(&format!("delete the empty {to}")) {
+            self.must(0, &format!("volume set {to} protected=false"))?;
+            self.must(0, &format!("volume rm {to} --yes --snapshots keep --purge"))?;
+        }
+        Ok(false)
     }
 
     /// Frees the name by which a guest runs, and uses it for something else.
@@ -552,6 +598,7 @@ impl Operator {
         let name = self.name();
         let volume = self.model.volumes.get(&name).filter(|_| self.mirrored.is_none()).cloned();
         let Some(volume) = volume else { return Ok(()) };
+        self.make_room()?;
         if let Some(key) = self.site.look(&format!("volume info {name}"))?["key"]
             .as_str()
             .filter(|it| !it.is_empty())
@@ -570,6 +617,7 @@ impl Operator {
     /// Tries what a standby must refuse or bear, and then checks its point.
     fn use_standby(&mut self) -> anyhow::Result<()> {
         let Some(disk) = self.mirrored.clone() else { return Ok(()) };
+        self.make_room()?;
         let name = self.standby.volume()?;
         let line = self.pick(&FORBIDDEN).replace('_', &name);
         self.story.push(format!("site b: spline {line}, a rename and a drill"));
@@ -599,6 +647,7 @@ impl Operator {
     /// Promotes the standby, lets it grow, and fails back.
     fn change_sites(&mut self) -> anyhow::Result<()> {
         let Some(disk) = self.mirrored.clone() else { return Ok(()) };
+        self.make_room()?;
         self.end_guests_of(&disk)?;
         self.standby.cluster.wait_for_point(MIRROR)?;
         self.story.push("site b: spline mirror promote".to_owned());
@@ -622,6 +671,7 @@ impl Operator {
 
     fn remove_mirror(&mut self) -> anyhow::Result<()> {
         let Some(disk) = self.mirrored.take() else { return Ok(()) };
+        self.make_room()?;
         self.check_standby(&disk)?;
         self.must(0, &format!("mirror rm {MIRROR}"))?;
 
@@ -639,6 +689,7 @@ impl Operator {
         let name = valid.map(|(name, _)| name.clone()).context("a guest has lost its volume")?;
 
         // The model has no history, so nothing else may change between backup and restore.
+        self.make_room()?;
         self.settle()?;
         let pool = if self.site.look(&format!("volume info {name}"))?["pool"] == "cold" {
             "default"

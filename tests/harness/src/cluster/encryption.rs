@@ -34,15 +34,27 @@ impl Cluster {
     /// # Errors
     /// Names what did not start.
     pub fn for_moves() -> anyhow::Result<Self> {
+        Self::with_two_pools("class = \"ssd\"\n", "")
+    }
+
+    /// The same with disks of 256 MiB.
+    ///
+    /// # Errors
+    /// Names what did not start.
+    pub fn for_moves_on_small_disks() -> anyhow::Result<Self> {
+        Self::with_two_pools("class = \"ssd\"\ncapacity = \"256M\"\n", "capacity = \"256M\"\n")
+    }
+
+    fn with_two_pools(chunkserver_config: &'static str, cold_config: &str) -> anyhow::Result<Self> {
         let shape = Shape {
             copysets: Some(2),
             chunkservers: Some(1),
             lease: "3s",
             mds_config: "replicas = 1\ntrash_time = \"1d\"\n",
-            chunkserver_config: "class = \"ssd\"\n",
+            chunkserver_config,
             ..Shape::default()
         };
-        Self::start_as(&shape)?.with_cold_pool()?.with_files("")
+        Self::start_as(&shape)?.with_cold_pool_of(cold_config)?.with_files("")
     }
 
     /// Adds the key `main`, and the pool `cold` on a further chunkserver. The others must have the
@@ -51,10 +63,15 @@ impl Cluster {
     /// # Errors
     /// Why that is refused.
     pub fn with_cold_pool(self) -> anyhow::Result<Self> {
+        self.with_cold_pool_of("")
+    }
+
+    /// `more` has further lines of that chunkserver's config.
+    fn with_cold_pool_of(self, more: &str) -> anyhow::Result<Self> {
         let mut cluster = self.with_key_dir()?.upgraded()?;
         cluster.spline(&["key", "add", "main"])?;
         cluster.spline(&["pool", "set", "default", "--class", "ssd"])?;
-        cluster.add_chunkserver_in(4, "class = \"hdd\"\n")?;
+        cluster.add_chunkserver_in(4, &format!("class = \"hdd\"\n{more}"))?;
         wait_until("a pool", START_LIMIT, || {
             cluster
                 .spline(&["pool", "create", "cold", "--class", "hdd", "--replicas", "1"])
