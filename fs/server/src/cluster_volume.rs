@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::SnapshotReader;
 use spline_tree::CheckReport;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, Fault};
 use std::future::ready;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ impl Volume for SnapshotReader {
         Box::pin(self.read(range))
     }
 
-    fn write(&self, _: u64, _: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
+    fn write(&self, _: SpacePriority, _: u64, _: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(ready(Err(Fault::ReadOnly)))
     }
 

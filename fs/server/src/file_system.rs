@@ -3,8 +3,9 @@
 //!
 //! The tasks of that thread share one [`engine`]. Each [`connection`] brings requests, which
 //! [`requests`] executes, or [`operators`]. The [`committer`] makes them durable, the [`cleaner`]
-//! frees space, and the [`ticker`] keeps time. [`lending`] is the direct path. The [`tier`] moves
-//! cold data; the engine has its [`tiering`] and its [`downloads`], which answer [`cold_reads`].
+//! deletes files, [`freeing`] gives their space back, and the [`ticker`] keeps time. [`lending`] is
+//! the direct path. The [`tier`] moves cold data; the engine has its [`tiering`] and its
+//! [`downloads`], which answer [`cold_reads`].
 
 mod cleaner;
 mod cold_reads;
@@ -12,6 +13,7 @@ mod committer;
 mod connection;
 mod downloads;
 mod engine;
+mod freeing;
 mod lending;
 mod operators;
 mod requests;
@@ -92,6 +94,8 @@ pub struct Status {
     pub obstacle: Option<String>,
     /// Its space.
     pub usage: Usage,
+    /// Of deleted data, which still takes space in the pool.
+    pub retired_bytes: u64,
     /// All that are recorded.
     pub mounts: u32,
     /// Those of them whose heartbeats are missing.
@@ -246,6 +250,7 @@ impl Thread {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(committer::run(shared.clone()).boxed_local());
         tasks.spawn_local(cleaner::run(shared.clone()).boxed_local());
+        tasks.spawn_local(freeing::run(shared.clone()).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::MOVES).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::DELETION).boxed_local());
         tasks.spawn_local(tier::copy_back(shared.clone()).boxed_local());

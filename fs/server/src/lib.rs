@@ -33,7 +33,7 @@ pub use storage::{StorageError, check, format, is_formatted};
 pub use tier_link::{
     SnapshotEras, TierEvent, TierLink, TierMode, TierOrder, TierOrders, TierStatus,
 };
-pub use volume::{Lender, Volume};
+pub use volume::{Lender, Room, Volume};
 
 use anyhow::Context;
 use futures_util::future::BoxFuture;

@@ -27,6 +27,10 @@ declare_metrics! {
             => "invalidations", "Invalidations that were sent to mounts";
         pub(crate) evictions: Counter => "evictions", "Mounts that were evicted";
         pub(crate) freed_bytes: Counter => "freed_bytes", "Bytes that were discarded and freed";
+        pub(crate) pool_full_refusals: Counter
+            => "pool_full_refusals", "Changes that were refused because a pool or tenant is full";
+        pub(crate) reserve_writes: Counter
+            => "reserve_writes", "Writes that were sent again for the reserve of a pool or tenant";
         pub(crate) io_errors: Counter
             => "io_errors", "Requests that have met damaged data or metadata";
         pub(crate) protocol_errors: Counter

@@ -2,19 +2,22 @@
 //!
 //! Chunk 0 has the [`superblock`] and the [`journal`]. A change goes to the [`store`], whose
 //! batches are committed to the journal. A checkpoint moves their rows to the [`database`], whose
-//! [`pages`] lie in areas that the tree hands out.
+//! [`pages`] lie in areas that the tree hands out. The [`pool_room`] says how much may be accepted.
 
 mod database;
 mod dirty_data;
 mod journal;
 mod pages;
+mod pool_room;
 mod record;
 mod scratch;
+mod spans;
 mod store;
 mod superblock;
 mod volume_io;
 
 pub(crate) use scratch::ScratchVolume;
+pub(crate) use spans::joined;
 pub(crate) use store::{BatchNumber, Store};
 pub(crate) use volume_io::VolumeIo;
 
@@ -93,7 +96,7 @@ pub async fn is_formatted(volume: Arc<dyn Volume>) -> Result<bool, StorageError>
 /// # Errors
 /// If the volume fails, or refuses a write: no mount has been answered yet.
 pub async fn format(volume: Arc<dyn Volume>, origin: Origin) -> Result<(), StorageError> {
-    let io = VolumeIo::new(volume);
+    let io = VolumeIo::new(volume).without_reserve();
     let (_end, refused) = (io.end_on_drop(), io.clone().refused());
     let written = blocking(move || {
         let mut tree = Tree::new(&NoRows);

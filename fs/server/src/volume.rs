@@ -2,7 +2,17 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
+
+/// The bytes that a volume may still take of its pool and tenant.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Room {
+    /// For what programs write.
+    pub guests: u64,
+    /// For work in the background, and for garbage.
+    pub background: u64,
+}
 
 /// A session of a volume, or a snapshot. A request waits while the cluster can not serve it.
 pub trait Volume: Send + Sync + 'static {
@@ -13,13 +23,23 @@ pub trait Volume: Send + Sync + 'static {
     fn read(&self, range: ByteRange) -> BoxFuture<'_, Result<Bytes, Fault>>;
 
     /// Writes 32 MiB at most, durably.
-    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>>;
+    fn write(
+        &self,
+        priority: SpacePriority,
+        offset: u64,
+        data: Bytes,
+    ) -> BoxFuture<'_, Result<(), Fault>>;
 
-    /// Gives the space of a range back to the pool.
+    /// Gives the space of a range back to the pool. It may use the reserve for that.
     fn discard(&self, range: ByteRange) -> BoxFuture<'_, Result<(), Fault>>;
 
     /// Checks that no newer session served the volume when this was called.
     fn prove(&self) -> BoxFuture<'_, Result<(), Fault>>;
+
+    /// As the metadata server has last said; `None` if it has not.
+    fn room(&self) -> Option<Room> {
+        None
+    }
 
     /// `None` if all data must pass the server.
     fn lender(&self) -> Option<&dyn Lender> {

@@ -9,9 +9,33 @@ use spline_files::codec::Malformed;
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use spline_files::{Errno, FileType, Ino, Subject};
 
+/// Among more orphans than this, one is assumed to count in every quota.
+const SEARCHED_ORPHANS_MAX: usize = 4096;
+
 pub(crate) fn orphans(tx: &Transaction, after: Ino, limit: usize) -> Result<Vec<Ino>> {
     let rows = tx.scan::<Empty>(RowId::Orphan(Ino(after.0.saturating_add(1))));
     rows.take(limit).map(|row| Ok(Ino(row?.number))).collect()
+}
+
+/// Whether deleting orphans and trimming may lower the quota of one of `inodes`.
+pub(crate) fn may_lower_quota(tx: &mut Transaction, inodes: &[Ino]) -> Result<bool> {
+    let orphans = orphans(tx, Ino::default(), SEARCHED_ORPHANS_MAX)?;
+    // Trims wait for no mount, so they need no closer look.
+    let has_trims = tx.scan::<u64>(RowId::Trim(Ino(0))).next().is_some();
+    if has_trims || orphans.len() == SEARCHED_ORPHANS_MAX {
+        return Ok(true);
+    }
+
+    let mut directories = Vec::new();
+    for &ino in inodes {
+        directories.extend(quotas::directory_of(tx, ino)?);
+    }
+    for ino in orphans {
+        if quotas::directory_of(tx, ino)?.is_some_and(|it| directories.contains(&it)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 pub(crate) fn delete_orphan(tx: &mut Transaction, ino: Ino) -> Result<()> {

@@ -3,7 +3,7 @@
 use crate::error::{Result, ensure};
 use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, ensure_time};
-use crate::{cleanup, cold_extents, extents, grants, regions, xattrs};
+use crate::{cleanup, cold_extents, extents, grants, quotas, regions, xattrs};
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX, IO_BYTES_MAX};
 use spline_files::{
     AttributeChanges, Errno, Fallocate, FileType, Ino, Map, Mode, Time, Value, Write,
@@ -78,10 +78,19 @@ pub(crate) fn map(tx: &mut Transaction, request: Request, map: &Map) -> Result<P
     Ok(Progress::Done(Value::Done))
 }
 
-pub(crate) fn fallocate(tx: &mut Transaction, call: &Fallocate, now: Time) -> Result<Progress> {
+pub(crate) fn fallocate(
+    tx: &mut Transaction,
+    request: Request,
+    call: &Fallocate,
+) -> Result<Progress> {
     let mut file = regular_file(tx, call.ino)?;
     ensure(call.length > 0, Errno::Invalid)?;
     let end = end_of(call.offset, call.length)?;
+    if !call.punches && !request.is_replay {
+        let holes = extents::hole_bytes(tx, &file, call.offset..end)?;
+        ensure_room(tx, file.ino, holes)?;
+    }
+
     let old_size = file.size;
     if !call.keeps_size && !try_grow(tx, &mut file, end)? {
         return Ok(Progress::Again);
@@ -95,9 +104,15 @@ pub(crate) fn fallocate(tx: &mut Transaction, call: &Fallocate, now: Time) -> Re
         return Ok(Progress::Again);
     }
 
-    file.mark_modified(now);
+    file.mark_modified(request.time);
     tx.save(&file)?;
     Ok(Progress::Done(Value::Done))
+}
+
+/// Refuses what could not be written to a file now. It reserves nothing.
+fn ensure_room(tx: &mut Transaction, ino: Ino, bytes: u64) -> Result<()> {
+    ensure(quotas::room(tx, ino)?.is_none_or(|room| bytes <= room), Errno::QuotaExceeded)?;
+    ensure(bytes <= quotas::usage(tx, ino)?.free_bytes, Errno::NoSpace)
 }
 
 pub(crate) fn set_attributes(

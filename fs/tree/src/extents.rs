@@ -147,6 +147,24 @@ pub(crate) fn next_data(tx: &Transaction, file: &Inode, offset: u64) -> Result<O
     Ok(first.map(|range| range.start.max(offset)).filter(|found| *found < file.size))
 }
 
+/// The bytes of the blocks in `range` that have no data. For a file of very many extents it may
+/// return less.
+pub(crate) fn hole_bytes(tx: &Transaction, file: &Inode, range: Range<u64>) -> Result<u64> {
+    let (mut at, end, mut holes) = (round_down(range.start), round_up(range.end), 0);
+    for (count, data) in data_ranges(tx, file, at).enumerate() {
+        let data = data?;
+        if data.start >= end {
+            break;
+        }
+        if count == SEEK_EXTENTS_MAX {
+            return Ok(holes + end.saturating_sub(at).saturating_sub(file.share().bytes));
+        }
+        holes += data.start.saturating_sub(at);
+        at = at.max(data.end);
+    }
+    Ok(holes + end.saturating_sub(at))
+}
+
 /// The next data or hole. A block counts as data as a whole.
 pub(crate) fn seek(tx: &Transaction, file: &Inode, offset: u64, finds_hole: bool) -> Result<u64> {
     ensure(offset < file.size, Errno::PastEnd)?;

@@ -10,6 +10,10 @@ use spline_files::{Change, Errno, FileType, MountId, Query, Value};
 
 pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) -> Result<Progress> {
     ensure_time(request.time)?;
+    // After a snapshot an overwrite takes space too.
+    let is_pool_full = tx.pool_room == 0 && !request.is_replay;
+    ensure(!is_pool_full || !matches!(change, Change::Write(_)), Errno::NoSpace)?;
+
     let (growth, before) = (tx.growth, *tx.totals()?);
     let progress = execute(tx, request, change)?;
     ensure(!tx.exceeds_quota || request.is_replay, Errno::QuotaExceeded)?;
@@ -31,6 +35,9 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
         | Change::DropLocks { .. } => false,
     };
     if needs_room && tx.growth > growth && !request.is_replay {
+        // A punch gives space back, and the data of a map has taken its space already.
+        let spares_pool = matches!(change, Change::Fallocate(_) | Change::Map(_));
+        ensure(!is_pool_full || spares_pool, Errno::NoSpace)?;
         areas::ensure_enough(tx)?;
     }
     Ok(progress)
@@ -48,7 +55,7 @@ fn execute(tx: &mut Transaction, request: Request, change: &Change) -> Result<Pr
         Change::SetAttributes { ino, changes } => contents::set_attributes(tx, *ino, changes, now),
         Change::Write(write) => contents::write(tx, write, now),
         Change::Map(map) => contents::map(tx, request, map),
-        Change::Fallocate(fallocate) => contents::fallocate(tx, fallocate, now),
+        Change::Fallocate(fallocate) => contents::fallocate(tx, request, fallocate),
         Change::SetXattr { ino, name, value, mode, clears_setgid } => {
             let mut inode = Inode { ctime: now, ..tx.inode(*ino)? };
             xattrs::set(tx, &mut inode, name, value, *mode)?;

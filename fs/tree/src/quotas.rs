@@ -81,21 +81,35 @@ pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaInfo
     Ok(listed)
 }
 
+/// The directory whose quota counts an inode.
+pub(crate) fn directory_of(tx: &mut Transaction, ino: Ino) -> Result<Option<Ino>> {
+    Ok(tx.find_inode(ino)?.and_then(|inode| inode.extras.quota))
+}
+
 fn of(tx: &mut Transaction, ino: Ino) -> Result<Option<Quota>> {
-    let directory = tx.find_inode(ino)?.and_then(|inode| inode.extras.quota);
-    directory.map(|directory| tx.quota(directory)).transpose()
+    directory_of(tx, ino)?.map(|directory| tx.quota(directory)).transpose()
+}
+
+/// The bytes that an inode's quota has left, if it limits them.
+pub(crate) fn room(tx: &mut Transaction, ino: Ino) -> Result<Option<u64>> {
+    Ok(of(tx, ino)?.and_then(|quota| Some(quota.bytes_max?.saturating_sub(quota.bytes))))
 }
 
 pub(crate) fn is_low(tx: &mut Transaction, ino: Ino) -> Result<bool> {
-    let Some(Quota { bytes, bytes_max: Some(limit), .. }) = of(tx, ino)? else { return Ok(false) };
-    Ok(limit.saturating_sub(bytes) < areas::early_bytes(tx.totals()?))
+    let Some(room) = room(tx, ino)? else { return Ok(false) };
+    Ok(room < areas::early_bytes(tx.totals()?))
 }
 
 /// What `statfs` shows at an inode.
 pub(crate) fn usage(tx: &mut Transaction, ino: Ino) -> Result<Usage> {
     let mut usage = grants::usage(tx)?;
+    // The size shrinks too, because programs take the difference for the used space.
+    let unbacked_bytes = usage.free_bytes.saturating_sub(tx.pool_room);
+    usage.free_bytes -= unbacked_bytes;
+    usage.total_bytes = usage.total_bytes.saturating_sub(unbacked_bytes);
+
     if let Some(TierState { settings, totals, .. }) = tx.get(RowId::Tier)? {
-        let more_bytes = if settings.is_on { TIER_FREE_BYTES } else { 0 };
+        let more_bytes = if settings.is_on && tx.pool_room > 0 { TIER_FREE_BYTES } else { 0 };
         usage.free_bytes = usage.free_bytes.saturating_add(more_bytes);
         usage.total_bytes =
             usage.total_bytes.saturating_add(totals.cold_bytes).saturating_add(more_bytes);

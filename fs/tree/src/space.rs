@@ -34,6 +34,10 @@ impl Runs {
     /// Adds `span`, and merges it with its neighbours.
     pub(crate) fn add(self, tx: &mut Transaction, span: Span) -> Result<()> {
         let near: Vec<_> = self.scan(tx, span.address).take(2).collect::<Result<_>>()?;
+        if self == Self::Retired {
+            tx.effects.retired.push(span);
+        }
+
         let mut merged = span;
         for run in near.into_iter().filter(|run| run.address <= span.end()) {
             ensure(run.end() == span.address || run.address == span.end(), Malformed("run"))?;
@@ -166,6 +170,29 @@ pub(crate) fn best_fit(tx: &Transaction, length: u64) -> Result<Option<Span>> {
         RowId::FreeBySize { length, end } => Ok(Some(run_of(end, length)?)),
         _ => Err(Malformed("key").into()),
     }
+}
+
+/// Retires the free blocks that touch `span` within its first and last part. Returns it with them.
+pub(crate) fn widen_retired(tx: &mut Transaction, span: Span) -> Result<Span> {
+    let (mut start, mut end) = (span.address, span.end());
+    if !start.is_multiple_of(PART_BYTES)
+        && let Some(run) = Runs::Free.containing(tx, start - 1)?
+    {
+        start = run.address.max(start / PART_BYTES * PART_BYTES);
+        retire_free(tx, run, Span::between(start, span.address))?;
+    }
+    if !end.is_multiple_of(PART_BYTES)
+        && let Some(run) = Runs::Free.containing(tx, end)?
+    {
+        end = run.end().min(end.next_multiple_of(PART_BYTES));
+        retire_free(tx, run, Span::between(span.end(), end))?;
+    }
+    Ok(Span::between(start, end))
+}
+
+fn retire_free(tx: &mut Transaction, run: Span, part: Span) -> Result<()> {
+    Runs::Free.take(tx, run, part)?;
+    Runs::Retired.add(tx, part)
 }
 
 /// Frees retired blocks.

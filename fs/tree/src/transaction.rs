@@ -7,7 +7,7 @@ use crate::rows::{Changes, Key, Overlay, Row, Rows};
 use crate::values::{Grantee, Header, Inode, Share, Totals, row_bytes};
 use bytes::Bytes;
 use spline_files::codec::{Codec, Malformed};
-use spline_files::{Errno, Ino, MountId, Quota, Subject, Time, Value};
+use spline_files::{Errno, Ino, MountId, Quota, Span, Subject, Time, Value};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +52,8 @@ pub struct Effects {
     pub rows: Changes,
     /// Must be durable before the rows (`data_before_record`).
     pub data: Vec<Piece>,
+    /// The blocks that it has retired.
+    pub retired: Vec<Span>,
     /// Names, and inodes whose attributes, data or xattrs have changed.
     pub changed: Vec<Subject>,
     /// A replay might not repeat this, so the answer must wait for the commit.
@@ -81,6 +83,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) has_split_extent: bool,
     /// A count of a quota has risen, and is beyond its limit.
     pub(crate) exceeds_quota: bool,
+    /// The bytes that the volume may still take of its pool and tenant.
+    pub(crate) pool_room: u64,
     pub(crate) effects: Effects,
     pub(crate) touched: BTreeSet<Ino>,
     pub(crate) blocker: Option<MountId>,
@@ -96,6 +100,7 @@ impl<'a> Transaction<'a> {
             growth: 0,
             has_split_extent: false,
             exceeds_quota: false,
+            pool_room: u64::MAX,
             effects: Effects::default(),
             touched: BTreeSet::new(),
             blocker: None,

@@ -28,6 +28,13 @@ impl<'a> Tree<'a> {
         Self(Transaction::new(rows))
     }
 
+    /// Names the bytes that the volume may still take of its pool and tenant. At 0, writes and new
+    /// names give `NoSpace`, unless they are replays.
+    pub fn with_pool_room(mut self, bytes: u64) -> Self {
+        self.0.pool_room = bytes;
+        self
+    }
+
     /// Ends the transaction. If it has changed rows, it may take areas for them.
     pub fn finish(mut self) -> Result<Effects> {
         if self.0.has_changes() {
@@ -90,7 +97,9 @@ impl<'a> Tree<'a> {
 
     /// See [`Effects::is_space_low`].
     pub fn is_space_low(&mut self) -> Result<bool> {
-        Ok(areas::is_space_low(self.0.totals()?))
+        let pool_room = self.0.pool_room;
+        let totals = self.0.totals()?;
+        Ok(areas::is_space_low(totals) || pool_room < areas::early_bytes(totals))
     }
 
     /// The addresses of the database's areas, in order.
@@ -172,6 +181,11 @@ impl<'a> Tree<'a> {
     /// Whether writes that were acknowledged early might not fit into an inode's quota.
     pub fn is_quota_low(&mut self, ino: Ino) -> Result<bool> {
         quotas::is_low(&mut self.0, ino)
+    }
+
+    /// Whether orphans or truncated files may still count in the quota of one of these inodes.
+    pub fn may_quota_shrink(&mut self, inodes: &[Ino]) -> Result<bool> {
+        cleanup::may_lower_quota(&mut self.0, inodes)
     }
 
     /// What `stat` shows.
@@ -260,6 +274,12 @@ impl<'a> Tree<'a> {
     pub fn is_mostly_retired(&mut self) -> Result<bool> {
         let totals = self.0.totals()?;
         Ok(totals.retired_bytes > totals.free_bytes)
+    }
+
+    /// Retires the free blocks that share a part with retired spans, so that none is used while the
+    /// part is discarded. Returns the spans with them. Each span changes up to twelve rows.
+    pub fn widen_retired(&mut self, spans: &[Span]) -> Result<Vec<Span>> {
+        spans.iter().map(|&span| space::widen_retired(&mut self.0, span)).collect()
     }
 
     /// Frees blocks that are retired, or else gives `Invalid`. Each span changes up to seven rows.

@@ -8,6 +8,7 @@ pub(crate) mod tiers;
 
 use crate::metrics::file_systems::FileSystemLevels;
 use crate::ops::context::Context;
+use crate::ops::room;
 use crate::ops::soft_state::file_placements::{FilePlacements, WaitingMount};
 use crate::ops::soft_state::file_servers::{Heartbeat, Stage};
 use spline_metadata::MetaState;
@@ -41,11 +42,20 @@ pub(crate) struct Order {
     pub size: u64,
     pub tier: Option<Tier>,
     pub must_close_soon: bool,
+    /// `None` if it is not known.
+    pub room: Option<OrderedRoom>,
+}
+
+/// The bytes that a file system may still take of its pool and tenant.
+#[derive(Clone, Copy, Hash)]
+pub(crate) struct OrderedRoom {
+    pub guests: u64,
+    pub background: u64,
 }
 
 /// The answer to a poll.
 pub(crate) struct Orders {
-    /// A hash of the orders. Never 0.
+    /// A hash of the orders without their rooms, which change all the time. Never 0.
     pub version: u64,
     pub all: Vec<Order>,
 }
@@ -192,13 +202,23 @@ fn orders(context: &Context, state: &MetaState, server: &str) -> Result<Orders, 
             size: row.size,
             tier: row.tier().cloned(),
             must_close_soon: placements.must_close_soon(volume, now),
+            room: None,
         })
     };
-    let all = Vec::from_iter(assigned.into_iter().filter_map(order));
+    let mut all = Vec::from_iter(assigned.into_iter().filter_map(order));
+    drop(placements);
 
     let mut hasher = DefaultHasher::new();
     all.hash(&mut hasher);
+    for order in &mut all {
+        order.room = room_of(context, state, order.volume);
+    }
     Ok(Orders { version: hasher.finish().max(1), all })
+}
+
+fn room_of(context: &Context, state: &MetaState, id: VolumeId) -> Option<OrderedRoom> {
+    let room = room::of_volume(context, state, state.volume(id)?);
+    room.is_known.then_some(OrderedRoom { guests: room.guests, background: room.background })
 }
 
 /// Finds the server of a file system, and assigns one if it has none.

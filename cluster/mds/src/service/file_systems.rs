@@ -289,6 +289,7 @@ fn page<'a>(state: &'a MetaState, after: Option<&VolumeName>) -> Result<Vec<&'a 
 
 fn report(told: &pb::FileSystemReport) -> Report {
     let pb::FileSystemReport { used_bytes, total_bytes, files, mounts, silent_mounts, .. } = *told;
+    let usage = Usage { used_bytes, total_bytes, files, retired_bytes: told.retired_bytes };
     Report {
         assignment: AssignmentId::new(told.assignment),
         epoch: Epoch::new(told.epoch),
@@ -299,7 +300,7 @@ fn report(told: &pb::FileSystemReport) -> Report {
             pb::FileSystemState::Closed => Stage::Closed,
         },
         obstacle: (!told.obstacle.is_empty()).then(|| legible(told.obstacle.clone())),
-        usage: (total_bytes > 0).then_some(Usage { used_bytes, total_bytes, files }),
+        usage: (total_bytes > 0).then_some(usage),
         mounts,
         silent_mounts,
         tier: told.tier.as_ref().map(tiers::report),
@@ -316,12 +317,14 @@ fn order(order: &Order) -> pb::FileSystemOrder {
         size_bytes: order.size,
         tier: order.tier.as_ref().map(tiers::tier),
         close_soon: order.must_close_soon,
+        room_bytes: order.room.map(|room| room.guests),
+        background_room_bytes: order.room.map_or(0, |room| room.background),
     }
 }
 
 fn file_system(state: &MetaState, placements: &FilePlacements, row: &Volume) -> pb::FileSystem {
     let status = placements.status(row);
-    let usage = |Usage { used_bytes, total_bytes, files }| pb::FileSystemUsage {
+    let usage = |Usage { used_bytes, total_bytes, files, .. }| pb::FileSystemUsage {
         used_bytes,
         total_bytes,
         files,

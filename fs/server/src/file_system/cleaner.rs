@@ -1,14 +1,14 @@
 //! Gives the space of deleted and truncated files back, in bounded steps (`space_comes_back`).
 //!
 //! A pass asks all mounts which orphans they have open, and deletes the others. That retires their
-//! blocks, as it does the grants of connections that have ended. Retired blocks are discarded and
-//! freed behind a fence.
+//! blocks, as it does the grants of connections that have ended. [`freeing`] takes them from there.
 
 use super::engine::Engine;
-use super::lending;
+use super::freeing;
 use super::shared::Shared;
+use crate::mounts::Mount;
 use crate::storage::StorageError;
-use spline_files::{Ino, Span, ToMount};
+use spline_files::{Ino, ToMount};
 use spline_process::clock::Moment;
 use spline_tree::RowError;
 use std::convert::Infallible;
@@ -22,10 +22,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const ROUND_LIMIT: Duration = Duration::from_secs(6);
 /// Orphans in one question.
 const ROUND_ORPHANS: usize = 16_384;
-/// Orphans or retired ranges in one step. Answers wait for each step's commit.
+/// Orphans in one step. Answers wait for each step's commit.
 const STEP_ITEMS: usize = 256;
-/// Most retired ranges that are freed behind one fence: a list of 1 MiB.
-const FENCE_RANGES: usize = 65_536;
 
 pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> {
     loop {
@@ -40,9 +38,12 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
             }
             result => result?,
         };
-        if is_complete {
-            shared.update(|Engine { cleaning, .. }| cleaning.completed = cleaning.begun);
-        }
+        shared.update(|Engine { cleaning, .. }| {
+            cleaning.ended = cleaning.begun;
+            if is_complete {
+                cleaning.completed = cleaning.begun;
+            }
+        });
     }
 }
 
@@ -73,7 +74,10 @@ async fn pass(shared: &Shared) -> Result<bool, StorageError> {
     }
     while shared.update_when(Engine::may_maintain, revoke_grants).await? {}
     let awaits_grants = shared.update_quietly(|engine| {
-        engine.cleaning.must_free > engine.cleaning.completed && engine.tree().has_grants()
+        // What is left of a grant takes no space in the pool.
+        engine.cleaning.must_free > engine.cleaning.completed
+            && !engine.store.pool.is_full()
+            && engine.tree().has_grants()
     });
 
     let mut after = Ino::default();
@@ -89,12 +93,19 @@ async fn pass(shared: &Shared) -> Result<bool, StorageError> {
             shared.sync().await;
         }
 
-        let is_freed = free_retired(shared).await?;
+        let must_free = must_free(&shared.engine())?;
+        let is_freed = !must_free || freeing::finish(shared).await;
         match orphans.last() {
             Some(last) if is_answered && orphans.len() == ROUND_ORPHANS => after = *last,
             _ => return Ok(is_answered && is_freed && !awaits_grants),
         }
     }
+}
+
+/// Whether retired blocks should not wait until their fence is due.
+fn must_free(engine: &Engine) -> Result<bool, StorageError> {
+    let is_needed = engine.cleaning.must_free > engine.cleaning.completed;
+    Ok(engine.tree().retired_bytes()? > 0 && (is_needed || freeing::is_pressing(engine)?))
 }
 
 /// Returns whether there may be more.
@@ -121,7 +132,8 @@ async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
 
     // A question follows all answers that have opened a file, also repeated ones.
     shared.until(|engine| engine.may_maintain() && engine.is_proven(Moment::now())).await;
-    if !shared.engine().mounts.all.values().all(|mount| mount.is_ready && mount.is_connected()) {
+    let may_answer = |mount: &Mount| mount.is_ready && mount.is_connected() && !mount.is_silent();
+    if !shared.engine().mounts.all.values().all(may_answer) {
         return Ok(false);
     }
     shared.update(|Engine { cleaning, mounts, .. }| {
@@ -134,8 +146,9 @@ async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
         }
     });
 
-    let answered = shared.until(|engine| engine.cleaning.unanswered.is_empty());
-    let is_answered = timeout(ROUND_LIMIT, answered).await.is_ok();
+    let ended = shared.until(|it| it.cleaning.unanswered.is_empty() || it.has_silent_mount());
+    drop(timeout(ROUND_LIMIT, ended).await);
+    let is_answered = shared.engine().cleaning.unanswered.is_empty();
     if !is_answered {
         shared.update(|engine| engine.cleaning.closed.clear());
     }
@@ -152,50 +165,4 @@ fn delete_closed(engine: &mut Engine) -> Result<bool, StorageError> {
         }
     }
     Ok(!engine.cleaning.closed.is_empty())
-}
-
-/// Frees the retired ranges, unless their fence is not due. Returns false if that has failed.
-async fn free_retired(shared: &Shared) -> Result<bool, StorageError> {
-    let mut has_more = false;
-    loop {
-        let is_urgent = {
-            let engine = shared.engine();
-            let is_needed = engine.cleaning.must_free > engine.cleaning.completed;
-            has_more || is_needed || engine.tree().is_mostly_retired()?
-        };
-        if !is_urgent && !lending::is_fence_due(&shared.engine()) {
-            return Ok(true);
-        }
-
-        // The list comes first: what is retired later may be known under the next epoch.
-        let spans = shared.engine().tree().retired(FENCE_RANGES)?;
-        if spans.is_empty() {
-            return Ok(true);
-        }
-        if !lending::fence(shared).await? {
-            return Ok(false);
-        }
-
-        // Until then a crash could bring their file back, or a read of it could still use them.
-        shared.sync().await;
-        shared.update_quietly(|engine| engine.store.reads_ended()).await;
-        for step in spans.chunks(STEP_ITEMS) {
-            free(shared, step).await?;
-        }
-
-        has_more = spans.len() == FENCE_RANGES;
-        if !has_more {
-            return Ok(true);
-        }
-    }
-}
-
-async fn free(shared: &Shared, spans: &[Span]) -> Result<(), StorageError> {
-    let discarded = shared.engine().store.io().spawn(|io| io.discard(spans.to_vec()));
-    discarded.await?;
-
-    let free = |engine: &mut Engine| engine.maintain(|tree| tree.free(spans));
-    shared.update_when(Engine::may_maintain, free).await?;
-    shared.engine().opening.metrics.freed_bytes.inc_by(spans.iter().map(|it| it.length).sum());
-    Ok(())
 }

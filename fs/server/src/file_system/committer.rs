@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Longest time before the commit of a change for which nobody waits.
 const COMMIT_DELAY: Duration = Duration::from_millis(20);
@@ -21,18 +21,15 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
     let mut commit_at = None;
     loop {
         let may_begin = checkpoints.is_empty() && !shared.engine().store.is_journal_empty();
-        let checkpoint_due = async {
-            if !shared.engine().store.is_checkpoint_urgent() {
-                sleep_until(checkpoint_at).await;
-            }
-        };
+        let checkpoint_due =
+            timeout_at(checkpoint_at, shared.until(|it| it.store.is_checkpoint_urgent()));
 
         tokio::select! {
             biased;
             Some(ended) = checkpoints.join_next() => {
                 ended.map_err(|panic| StorageError::Database(panic.to_string()))??;
             }
-            () = checkpoint_due, if may_begin => {
+            _ = checkpoint_due, if may_begin => {
                 checkpoints.spawn_local(begin_checkpoint(&shared).await?.boxed_local());
                 checkpoint_at = Instant::now() + CHECKPOINT_PERIOD;
             }
@@ -85,6 +82,12 @@ async fn begin_checkpoint(
     let checkpoint = shared.update(|engine| engine.store.begin_checkpoint())?;
     Ok(async move {
         let checkpoint = checkpoint.await?;
+        let needless = shared.engine().store.needless_journal(&checkpoint);
+        if !needless.is_empty() {
+            let discarding = shared.engine().store.discard(needless);
+            discarding.await?;
+        }
+
         shared.update(|engine| {
             engine.store.end_checkpoint(checkpoint);
             engine.opening.metrics.checkpoint_seconds.observe(begun.elapsed().as_secs_f64());

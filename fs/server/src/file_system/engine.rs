@@ -15,8 +15,10 @@ use std::rc::Rc;
 /// Where the cleaner stands.
 #[derive(Default)]
 pub(super) struct Cleaning {
-    /// The last pass that has begun, and the last in which all mounts have answered.
+    /// The last pass that has begun, the last that has ended, and the last in which all mounts have
+    /// answered.
     pub(super) begun: u64,
+    pub(super) ended: u64,
     pub(super) completed: u64,
     /// The pass for which somebody waits.
     pub(super) awaited: u64,
@@ -27,6 +29,16 @@ pub(super) struct Cleaning {
     pub(super) unanswered: BTreeSet<MountId>,
     /// Its orphans that are not known to be open.
     pub(super) closed: BTreeSet<Ino>,
+}
+
+/// Where the freeing of retired blocks stands, by its rounds.
+#[derive(Default)]
+pub(super) struct Freeing {
+    pub(super) begun: u64,
+    pub(super) ended: u64,
+    pub(super) awaited: u64,
+    /// The round that has ended got no fence.
+    pub(super) has_failed: bool,
 }
 
 /// What mounts may know of the volume's epochs.
@@ -44,6 +56,7 @@ pub(super) struct Engine {
     pub(super) store: Store,
     pub(super) mounts: Mounts,
     pub(super) cleaning: Cleaning,
+    pub(super) freeing: Freeing,
     pub(super) lending: Lending,
     pub(super) tier: Tiering,
     pub(super) status: Status,
@@ -76,6 +89,7 @@ impl Engine {
             opening,
             store,
             cleaning: Cleaning::default(),
+            freeing: Freeing::default(),
             lending: Lending::default(),
             status: Status::default(),
             proven_until: Rc::new(Cell::new(now)),
@@ -87,7 +101,7 @@ impl Engine {
     }
 
     pub(super) fn tree(&self) -> Tree<'_> {
-        Tree::new(self.store.rows())
+        Tree::new(self.store.rows()).with_pool_room(self.store.pool.room().guests)
     }
 
     pub(super) fn is_proven(&self, now: Moment) -> bool {
@@ -99,9 +113,15 @@ impl Engine {
         self.is_open() && self.is_running() && self.store.has_room()
     }
 
-    /// Whether the server may make changes that replays must not meet.
+    /// Whether the server may make changes that replays must not meet. Every answer waits for their
+    /// commit, so it makes none while commits lack space.
     pub(super) fn may_maintain(&self) -> bool {
-        self.is_serving() && self.may_change()
+        self.is_serving() && self.may_change() && !self.store.is_commit_refused()
+    }
+
+    /// Whether a mount is silent, so that no orphan can be deleted.
+    pub(super) fn has_silent_mount(&self) -> bool {
+        self.mounts.all.values().any(|mount| mount.is_silent())
     }
 
     /// The epoch for addresses that a mount is told now.

@@ -18,6 +18,12 @@ pub(super) const FENCE_WAITS: &str = "the space of deleted files waits for the m
 
 /// Reserves space for a connection, and tells its mount.
 pub(super) async fn grant(shared: &Shared, connection: &Connection) -> Result<(), StorageError> {
+    let retired_bytes = shared.engine().tree().retired_bytes()?;
+    if !shared.engine().store.pool.may_grant(retired_bytes) {
+        connection.send(&ToMount::Granted(None));
+        return Ok(());
+    }
+
     let (grantee, may_reserve) = (connection.grantee, Engine::may_maintain);
     let span =
         shared.update_when(may_reserve, |it| it.maintain(|tree| tree.grant(grantee))).await?;

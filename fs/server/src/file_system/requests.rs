@@ -17,8 +17,10 @@ use spline_process::clock::Moment;
 use spline_tree::{Error, Grantee, Progress, Request, RowError, StoredAnswer, Tree};
 use std::time::Duration;
 
-/// Longest wait of a change for mounts that may have deleted files open. It outlasts an eviction.
+/// Longest wait of a change for the space of deleted files.
 const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
+/// The same while a mount is silent, once all has been freed that needs no answer from it.
+const SILENT_WAIT_LIMIT: Duration = Duration::from_secs(4);
 /// Longest wait of a change for the tier to make room.
 const UPLOAD_WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// The lease on a listing of a directory in which another mount is at work. It is enough for
@@ -126,6 +128,12 @@ impl Execution<'_> {
         if !self.engine.store.has_room_for_requests() {
             return Ok(Outcome::Blocked);
         }
+        let store = &mut self.engine.store;
+        let has_data = matches!(request.change, Change::Write(_)) && !store.pool.is_full();
+        if has_data && !store.pool.may_take_data() {
+            store.hasten(store.newest_batch());
+            return Ok(Outcome::Blocked);
+        }
 
         let &Connection { grantee, is_read_only, .. } = self.connection().ok_or(Errno::Stale)?;
         let mut tree = self.engine.tree();
@@ -154,8 +162,14 @@ impl Execution<'_> {
             }
             Err(errno) => {
                 drop(tree);
-                if let Some(outcome) = self.overcome(errno, blocker, wait) {
+                let is_final = errno == Errno::QuotaExceeded
+                    && wait.is_none()
+                    && !self.engine.tree().may_quota_shrink(&touched)?;
+                if !is_final && let Some(outcome) = self.overcome(errno, blocker, wait) {
                     return Ok(outcome);
+                }
+                if errno == Errno::NoSpace && self.engine.store.pool.is_full() {
+                    self.engine.opening.metrics.pool_full_refusals.inc();
                 }
                 tree = self.engine.tree();
                 StoredAnswer { result: Err(errno), inodes: Vec::new(), changed: Vec::new() }
@@ -186,6 +200,13 @@ impl Execution<'_> {
         let waits = is_shared || effects.needs_commit || request.is_synchronous;
         // Replays of several mounts might not fit in another order, or not be committed.
         let waits = waits || effects.is_space_low || store.io().refusal().is_some();
+        let waits = match (&request.change, &stored.result) {
+            (Change::Map(map), Ok(_)) => {
+                store.pool.note_map(map.span.length);
+                waits || store.pool.has_much_unwritten()
+            }
+            _ => waits,
+        };
         let batch = if waits { store.open_batch() } else { store.durable_batch() };
         if stored.result.is_ok() {
             mounts.mark(mount, &touched, store.open_batch());
@@ -223,7 +244,8 @@ impl Execution<'_> {
             if wait.is_for_uploads {
                 wait.pass = pass;
             }
-            wait.is_for_uploads = errno == Errno::NoSpace
+            let is_volume_full = errno == Errno::NoSpace && !engine.store.pool.is_full();
+            wait.is_for_uploads = is_volume_full
                 && self.now < wait.since + UPLOAD_WAIT_LIMIT
                 && engine.can_tier_make_room();
             if wait.is_for_uploads {
@@ -232,11 +254,18 @@ impl Execution<'_> {
 
             let has_passed = engine.cleaning.begun > wait.pass;
             // The space is there, and a fault keeps it retired.
-            let awaits_fence = errno == Errno::NoSpace && engine.lending.has_failed;
+            let awaits_fence = is_volume_full && engine.lending.has_failed;
             let is_in_vain =
                 has_passed && !awaits_fence && self.now > wait.since + SPACE_WAIT_LIMIT;
-            if engine.cleaning.completed >= wait.pass || is_in_vain {
-                return None;
+            let is_hindered = !awaits_fence && engine.has_silent_mount();
+            let last_pass =
+                if is_hindered { engine.cleaning.ended } else { engine.cleaning.completed };
+            if last_pass >= wait.pass || is_in_vain {
+                let is_late =
+                    is_in_vain || (is_hindered && self.now > wait.since + SILENT_WAIT_LIMIT);
+                let is_expected =
+                    errno == Errno::NoSpace && engine.store.pool.is_room_expected(self.now);
+                return (is_expected && !is_late).then_some(Outcome::Blocked);
             }
             engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);
             if errno == Errno::NoSpace {

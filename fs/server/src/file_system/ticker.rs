@@ -30,6 +30,9 @@ pub(super) const REPORTED_AFTER: Duration = Duration::from_secs(5);
 const SILENCE_LIMIT: Duration = Duration::from_secs(600);
 
 pub(super) const NO_ANSWER: &str = "its volume does not answer; see `spline cluster status`";
+const NO_RESERVE: &str = "its pool or tenant is full and has no reserve left, so not even files can \
+                          be deleted; delete snapshots or other volumes, add a disk, or raise the \
+                          tenant's limit; see `spline df`";
 
 /// Proves again and again that no newer server has the volume.
 pub(super) async fn prove(shared: Rc<Shared>) -> Result<Infallible, StorageError> {
@@ -91,6 +94,8 @@ struct Ticker {
     /// The last durable batch, and for how long a later one has not followed.
     durable: BatchNumber,
     stall: Duration,
+    /// Those that the metric has counted.
+    reserve_writes: u64,
 }
 
 impl Ticker {
@@ -105,6 +110,12 @@ impl Ticker {
         let is_stalled = has_work && store.durable_batch() == self.durable;
         self.stall = if is_stalled { self.stall + passed } else { Duration::ZERO };
         self.durable = store.durable_batch();
+
+        engine.store.observe_pool(now);
+        engine.store.pool.tick();
+        let reserve_writes = engine.store.io().reserve_writes();
+        engine.opening.metrics.reserve_writes.inc_by(reserve_writes - self.reserve_writes);
+        self.reserve_writes = reserve_writes;
 
         engine.tier.follow_orders();
         engine.tier.downloads.prune(Instant::now());
@@ -165,6 +176,7 @@ impl Ticker {
 
     fn report(&self, engine: &mut Engine, now: Moment) -> Result<(), StorageError> {
         let obstacle = match engine.store.io().refusal() {
+            Some(Fault::NoSpace) => Some(format!("commits wait: {NO_RESERVE}")),
             Some(fault) => Some(format!("commits wait: {fault}: {}", fault.remedy())),
             None if self.stall >= REPORTED_AFTER || !engine.is_proven(now) => {
                 Some(NO_ANSWER.into())
@@ -185,10 +197,12 @@ impl Ticker {
         }
 
         let (usage, is_space_low) = (engine.tree().usage()?, engine.tree().is_space_low()?);
+        let retired_bytes = engine.tree().retired_bytes()?;
         engine.is_space_low = is_space_low;
         engine.status = Status {
             obstacle,
             usage,
+            retired_bytes,
             tier,
             mounts: engine.mounts.all.len() as u32,
             silent_mounts: engine.mounts.ids_of(|it| it.silence >= REPORTED_AFTER).len() as u32,

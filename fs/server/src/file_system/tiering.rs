@@ -31,6 +31,11 @@ pub(super) enum TierError {
     TooSmall(String),
     #[error("the volume has no room; delete files, or run `spline volume resize NAME SIZE`")]
     NoSpace,
+    #[error(
+        "cold data can not come back while its pool or tenant is nearly full; see `spline df`, and \
+         make room there"
+    )]
+    PoolNearlyFull,
     #[error("hot data can not be read, `spline fs check NAME --data` names its files: {0}")]
     Volume(Fault),
     #[error(transparent)]

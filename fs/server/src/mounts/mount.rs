@@ -18,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 /// A mount that has been silent for so long is evicted if another needs its lock or its space.
 const SILENCE_LIMIT_IF_NEEDED: Duration = Duration::from_secs(30);
 
+/// Others do not wait for the answer of a mount that has been silent for so long.
+const SILENT_AFTER: Duration = Duration::from_secs(4);
+
 /// The sending side of a connection. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Connection {
@@ -137,6 +140,10 @@ impl Mount {
 
     pub(crate) fn waits_for_uploads(&self) -> bool {
         self.queue.front().and_then(|it| it.wait_for_space).is_some_and(|wait| wait.is_for_uploads)
+    }
+
+    pub(crate) fn is_silent(&self) -> bool {
+        self.silence >= SILENT_AFTER
     }
 
     /// Whether it loses what another mount needs.

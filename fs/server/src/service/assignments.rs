@@ -200,6 +200,7 @@ impl Entry {
                     used_bytes: status.usage.total_bytes.saturating_sub(status.usage.free_bytes),
                     total_bytes: status.usage.total_bytes,
                     files: status.usage.inodes,
+                    retired_bytes: status.retired_bytes,
                     mounts: status.mounts,
                     silent_mounts: status.silent_mounts,
                     tier: status.tier.as_ref().map(cluster_tier::report),

@@ -4,11 +4,12 @@
 //! Requests do not wait for that. One that the old session loses is repeated in the new one. Its
 //! copyset refuses the old attempt from then on (`no_late_duplicate`).
 
-use crate::volume::{Lender, Volume};
+use crate::volume::{Lender, Room, Volume};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_client::{MetaError, SessionOptions, VolumeWriter};
 use spline_rpc::mds as pb;
+use spline_types::space::SpacePriority;
 use spline_types::{AssignmentId, ByteRange, Epoch, Era, Fault, Replication, VolumeName};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,19 +105,31 @@ impl Volume for RenewableVolume {
         Box::pin(self.in_session(move |writer| async move { writer.read(range).await }))
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
+    fn write(
+        &self,
+        priority: SpacePriority,
+        offset: u64,
+        data: Bytes,
+    ) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(self.in_session(move |writer| {
             let data = data.clone();
-            async move { writer.write(offset, data).await }
+            async move { writer.write_with(priority, offset, data).await }
         }))
     }
 
     fn discard(&self, range: ByteRange) -> BoxFuture<'_, Result<(), Fault>> {
-        Box::pin(self.in_session(move |writer| async move { writer.discard(range).await }))
+        Box::pin(self.in_session(move |writer| async move {
+            writer.discard_with(SpacePriority::Reserve, range).await
+        }))
     }
 
     fn prove(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(self.in_session(|writer| async move { writer.prove().await }))
+    }
+
+    fn room(&self) -> Option<Room> {
+        let order = self.order.borrow();
+        Some(Room { guests: order.room_bytes?, background: order.background_room_bytes })
     }
 
     fn lender(&self) -> Option<&dyn Lender> {

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use spline_files::Span;
 use spline_files::codec::{Codec, Encoder, Malformed};
 use spline_files::coded;
+use spline_files::limits::PART_BYTES;
 use spline_tree::{Changes, Key, Piece, RESERVED_BYTES};
 
 pub(super) const RING_BYTES: u64 = RESERVED_BYTES - superblock::END;
@@ -56,6 +57,21 @@ impl Journal {
         self.head.0 - self.tail.0
     }
 
+    /// The parts that a checkpoint at `position` makes needless. No batch is appended there until
+    /// the tail has moved.
+    pub(super) fn parts_before(&self, position: Position) -> Vec<Span> {
+        let (mut at, end) = (start_of_part(self.tail), start_of_part(position));
+        let mut spans = Vec::new();
+        // A server that has filled the whole ring may have left its head in the tail's part.
+        at = at.max(self.head.0.saturating_sub(RING_BYTES).next_multiple_of(PART_BYTES));
+        while at < end {
+            let span = span_at(at, end - at);
+            at += span.length;
+            spans.push(span);
+        }
+        spans
+    }
+
     /// Reads all whole batches, and moves the head behind them.
     pub(super) async fn replay(&mut self, io: &VolumeIo) -> Result<Changes, StorageError> {
         let (mut changes, mut ahead) = (Changes::new(), BytesMut::new());
@@ -80,7 +96,7 @@ impl Journal {
     /// Returns the writes that append a batch.
     pub(super) fn append(&mut self, rows: &BatchRows) -> Result<Vec<Piece>, StorageError> {
         let mut batch = record::encode(&self.context(), &rows.to_bytes());
-        if self.used_bytes() + batch.len() as u64 > RING_BYTES {
+        if self.head.0 + batch.len() as u64 > start_of_part(self.tail) + RING_BYTES {
             let text = format!("a batch does not fit into the journal: bytes={}", batch.len());
             return Err(StorageError::Database(text));
         }
@@ -99,6 +115,10 @@ impl Journal {
     }
 }
 
+fn start_of_part(position: Position) -> u64 {
+    position.0 / PART_BYTES * PART_BYTES
+}
+
 /// Where bytes from a position on lie, up to the end of the ring.
 fn span_at(position: u64, length: u64) -> Span {
     let offset = position % RING_BYTES;
@@ -108,6 +128,17 @@ fn span_at(position: u64, length: u64) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_whole_parts_before_a_checkpoint_are_needless() {
+        let mut journal = Journal::new(7, Position(RING_BYTES - 4096));
+        journal.head = Position(RING_BYTES + 3 * PART_BYTES);
+        let part = |address| Span { address, length: PART_BYTES };
+        assert_eq!(
+            journal.parts_before(Position(RING_BYTES + PART_BYTES + 4096)),
+            [part(RESERVED_BYTES - PART_BYTES), part(superblock::END)]
+        );
+    }
 
     #[test]
     fn golden_bytes() {

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use spline_files::Span;
 use spline_tree::Piece;
 use spline_types::lock::Mutex;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, Fault};
 use std::future::ready;
 use std::sync::Arc;
@@ -42,7 +43,12 @@ impl Volume for ScratchVolume {
         })
     }
 
-    fn write(&self, address: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
+    fn write(
+        &self,
+        _: SpacePriority,
+        address: u64,
+        data: Bytes,
+    ) -> BoxFuture<'_, Result<(), Fault>> {
         self.written.lock().insert(Piece { address, data });
         Box::pin(ready(Ok(())))
     }

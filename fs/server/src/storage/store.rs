@@ -7,11 +7,14 @@
 use super::database::{Checkpoint, Database};
 use super::dirty_data::{DirtyData, copy_over};
 use super::journal::{BatchRows, Journal, RING_BYTES};
+use super::pool_room::PoolRoom;
 use super::volume_io::{PARALLEL, VolumeIo};
-use super::{StorageError, blocking};
+use super::{StorageError, blocking, spans};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use spline_files::Span;
+use spline_process::clock::Moment;
 use spline_tree::{
     Changes, Effects, Overlay, Piece, ReadPart, ReadPlan, RowError, Rows, Scan, Tree,
 };
@@ -31,6 +34,8 @@ const BATCH_DATA_BYTES_MAX: usize = 16 << 20;
 /// page, for which the tree keeps areas in reserve.
 const CHECKPOINT_ROWS: usize = 8192;
 const CHECKPOINT_JOURNAL_BYTES: u64 = RING_BYTES / 4;
+/// The same while the pool has little room, because the journal may then need the reserve.
+const SCARCE_JOURNAL_BYTES: u64 = 1 << 20;
 
 /// Counts the batches since the file system was opened. The default is always durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -51,16 +56,19 @@ impl Rows for Frozen {
 
 pub(crate) struct Store {
     io: VolumeIo,
+    pub(crate) pool: PoolRoom,
     rows: Overlay<Overlay<Frozen>>,
     database: Database,
     journal: Journal,
     /// What the open batch has got.
     row_bytes: usize,
     data: DirtyData,
+    retired: Vec<Span>,
     /// It takes no further change.
     is_ended: bool,
     /// The data of the batch that is being committed.
     committing: DirtyData,
+    committing_retired: Vec<Span>,
     open: BatchNumber,
     /// The newest batch for which somebody waits.
     awaited: BatchNumber,
@@ -77,20 +85,45 @@ impl Store {
         changes: Changes,
     ) -> Self {
         let below = Frozen(Arc::new(Overlay::new(checkpoint)));
-        Self {
+        let mut store = Self {
             io,
+            pool: PoolRoom::default(),
             rows: Overlay::new(Overlay { changes, below }),
             database,
             journal,
             row_bytes: 0,
             data: DirtyData::default(),
+            retired: Vec::new(),
             is_ended: false,
             committing: DirtyData::default(),
+            committing_retired: Vec::new(),
             open: BatchNumber(1),
             awaited: BatchNumber::default(),
             durable: watch::Sender::default(),
             reads: TaskTracker::new(),
-        }
+        };
+        store.observe_pool(Moment::now());
+        store
+    }
+
+    pub(crate) fn observe_pool(&mut self, now: Moment) {
+        self.pool.observe(self.io.room(), self.io.reserve_writes(), now);
+    }
+
+    /// Whether a commit is under way while even the reserve refuses writes.
+    pub(crate) fn is_commit_refused(&self) -> bool {
+        self.durable_batch().0 + 1 < self.open.0 && self.io.refusal() == Some(Fault::NoSpace)
+    }
+
+    /// Those blocks of retired spans that a crash would leave without an owner too.
+    pub(crate) fn durably_retired(&self, retired: Vec<Span>) -> Vec<Span> {
+        spans::without(retired, [&self.retired[..], &self.committing_retired[..]].concat())
+    }
+
+    /// Begins to give the space of spans back. The result lacks those that were refused.
+    pub(crate) fn discard(&self, spans: Vec<Span>) -> BoxFuture<'static, Result<Vec<Span>, Fault>> {
+        let only_parts = self.pool.is_scarce();
+        self.io.spawn(|io| io.discard(spans, only_parts))
     }
 
     pub(crate) fn rows(&self) -> &dyn Rows {
@@ -121,7 +154,11 @@ impl Store {
             && self.rows.changes.len() < batches * BATCH_ROWS_MAX
             && self.data.bytes() < batches * BATCH_DATA_BYTES_MAX
             && self.rows.below.changes.len() < 2 * CHECKPOINT_ROWS
-            && self.journal.used_bytes() < 2 * CHECKPOINT_JOURNAL_BYTES
+            && self.journal.used_bytes() < 2 * self.checkpoint_journal_bytes()
+    }
+
+    fn checkpoint_journal_bytes(&self) -> u64 {
+        if self.pool.is_scarce() { SCARCE_JOURNAL_BYTES } else { CHECKPOINT_JOURNAL_BYTES }
     }
 
     /// Takes the rows and the data of a change into the open batch.
@@ -133,7 +170,11 @@ impl Store {
             rows.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         self.row_bytes += sizes.sum::<usize>();
         self.rows.apply(rows);
-        data.into_iter().for_each(|piece| self.data.insert(piece));
+        self.retired.append(&mut effects.retired);
+        for piece in data {
+            self.pool.note_data(&piece);
+            self.data.insert(piece);
+        }
     }
 
     pub(crate) fn has_changes(&self) -> bool {
@@ -185,6 +226,8 @@ impl Store {
         let rows = BatchRows(take(&mut self.rows.changes));
         let batch = self.journal.append(&rows)?;
         self.committing = take(&mut self.data);
+        self.committing_retired = take(&mut self.retired);
+        self.pool.begin_commit();
         let data = self.committing.merged();
 
         // `data_before_record`
@@ -200,6 +243,9 @@ impl Store {
 
     pub(crate) fn end_commit(&mut self) {
         self.committing = DirtyData::default();
+        self.committing_retired.clear();
+        self.pool.end_commit();
+        self.observe_pool(Moment::now());
         self.durable.send_replace(BatchNumber(self.open.0 - 1));
     }
 
@@ -209,7 +255,7 @@ impl Store {
 
     pub(crate) fn is_checkpoint_urgent(&self) -> bool {
         self.rows.below.changes.len() >= CHECKPOINT_ROWS
-            || self.journal.used_bytes() >= CHECKPOINT_JOURNAL_BYTES
+            || self.journal.used_bytes() >= self.checkpoint_journal_bytes()
     }
 
     /// Freezes the committed rows, and returns the work that stores them. No commit and no other
@@ -227,6 +273,16 @@ impl Store {
 
         let (database, position) = (self.database.clone(), self.journal.head);
         Ok(blocking(move || database.checkpoint(&frozen.changes, position, areas)))
+    }
+
+    /// What may be discarded of the journal before a checkpoint ends. The ring is larger than the
+    /// reserve may be, so it is given back while the pool has little room.
+    pub(crate) fn needless_journal(&self, checkpoint: &Checkpoint) -> Vec<Span> {
+        if self.pool.is_scarce() {
+            self.journal.parts_before(checkpoint.position)
+        } else {
+            Vec::new()
+        }
     }
 
     pub(crate) fn end_checkpoint(&mut self, checkpoint: Checkpoint) {

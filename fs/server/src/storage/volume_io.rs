@@ -1,15 +1,18 @@
 //! Requests to the volume. They run on the shared runtime, whichever thread waits for them.
 
-use crate::volume::{Lender, Volume};
+use super::spans::whole_parts;
+use crate::volume::{Lender, Room, Volume};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_files::{Map, Receipt, Span};
 use spline_tree::Piece;
+use spline_types::space::SpacePriority;
 use spline_types::{
     ByteRange, Epoch, Era, Fault, Invalid, LogPosition, ReplicaId, Replication, Unavailable,
 };
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -33,13 +36,30 @@ pub(crate) struct VolumeIo {
     end: CancellationToken,
     /// Why a change is being repeated.
     refusal: watch::Sender<Option<Fault>>,
+    may_use_reserve: bool,
+    reserve_writes: Arc<AtomicU64>,
 }
 
 impl VolumeIo {
     /// Must be called on the shared runtime.
     pub(crate) fn new(volume: Arc<dyn Volume>) -> Self {
         let (runtime, end) = (Handle::current(), CancellationToken::new());
-        Self { volume, runtime, end, refusal: watch::Sender::new(None) }
+        let (refusal, reserve_writes) = (watch::Sender::new(None), Arc::default());
+        Self { volume, runtime, end, refusal, may_use_reserve: true, reserve_writes }
+    }
+
+    /// For writes that nobody has been promised.
+    pub(super) fn without_reserve(self) -> Self {
+        Self { may_use_reserve: false, ..self }
+    }
+
+    pub(super) fn room(&self) -> Option<Room> {
+        self.volume.room()
+    }
+
+    /// Counts the writes that a full pool or tenant has refused, and that went to its reserve.
+    pub(crate) fn reserve_writes(&self) -> u64 {
+        self.reserve_writes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -155,15 +175,49 @@ impl VolumeIo {
 
     pub(super) async fn write(self, pieces: Vec<Piece>) -> Result<(), Fault> {
         let io = &self;
-        let write =
-            |piece: Piece| io.repeat(move || io.volume.write(piece.address, piece.data.clone()));
+        let write = |piece: Piece| io.repeat(move || io.write_once(piece.clone()));
         stream::iter(pieces).map(Ok).try_for_each_concurrent(PARALLEL, write).await
     }
 
-    pub(crate) async fn discard(self, spans: Vec<Span>) -> Result<(), Fault> {
-        let io = &self;
-        let discard = |range| io.repeat(move || io.volume.discard(range));
-        stream::iter(spans).map(range_of).try_for_each_concurrent(PARALLEL, discard).await
+    /// It asks as a guest first, because the refusal is the earliest news of a full pool.
+    fn write_once(&self, Piece { address, data }: Piece) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            let written = self.volume.write(SpacePriority::Guest, address, data.clone()).await;
+            if written != Err(Fault::NoSpace) || !self.may_use_reserve {
+                return written;
+            }
+            self.reserve_writes.fetch_add(1, Ordering::Relaxed);
+            self.volume.write(SpacePriority::Reserve, address, data).await
+        })
+    }
+
+    /// Returns the spans that were not refused for lack of space. Clearing less than a part may
+    /// take space and returns none, so `only_parts` leaves that out.
+    pub(super) async fn discard(
+        self,
+        spans: Vec<Span>,
+        only_parts: bool,
+    ) -> Result<Vec<Span>, Fault> {
+        let discards = stream::iter(spans).map(|span| self.clone().discard_one(span, only_parts));
+        let done: Vec<Option<Span>> = discards.buffered(PARALLEL).try_collect().await?;
+        Ok(done.into_iter().flatten().collect())
+    }
+
+    async fn discard_one(self, span: Span, only_parts: bool) -> Result<Option<Span>, Fault> {
+        let cleared = if only_parts { whole_parts(span) } else { Some(span) };
+        let Some(cleared) = cleared else { return Ok(Some(span)) };
+
+        let range = range_of(cleared)?;
+        match self.attempt(self.volume.discard(range)).await {
+            Ok(()) => Ok(Some(span)),
+            Err(Fault::NoSpace) => Ok(None),
+            Err(fault @ (Fault::Fenced | Fault::Invalid(_))) => Err(fault),
+            // It may still take effect, so the blocks must not be used before it has an answer.
+            Err(_) => {
+                let io = &self;
+                io.repeat(move || io.volume.discard(range)).await.map(|()| Some(span))
+            }
+        }
     }
 
     /// Mounts have been answered already, so a change can not fail: a fault is latency.

@@ -1,14 +1,16 @@
 //! A volume in memory that can hold writes back, and keep each state in which a crash could leave
 //! it.
 
+use crate::memory_pool::MemoryPool;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_fileserver::{Lender, Volume};
+use spline_files::Span;
+use spline_fileserver::{Lender, Room, Volume};
 use spline_types::lock::Mutex;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
 const BLOCK: usize = 4096;
@@ -23,7 +25,7 @@ pub(crate) struct MemoryVolume {
     blocks: Mutex<Blocks>,
     pub(crate) is_frozen: watch::Sender<bool>,
     pub(crate) do_reads_hang: watch::Sender<bool>,
-    pub(crate) is_pool_full: AtomicBool,
+    pub(crate) pool: Mutex<MemoryPool>,
     /// It lends this epoch, unless that is 0.
     pub(crate) epoch: Mutex<u64>,
     pub(crate) banned: Mutex<Vec<u32>>,
@@ -38,7 +40,8 @@ impl MemoryVolume {
 
     pub(crate) fn copy(&self) -> Arc<Self> {
         let blocks = Mutex::new(self.blocks.lock().clone());
-        Arc::new(Self { size: self.size, blocks, ..Self::default() })
+        let pool = Mutex::new(self.pool.lock().clone());
+        Arc::new(Self { size: self.size, blocks, pool, ..Self::default() })
     }
 
     fn put(&self, mut offset: usize, mut data: &[u8]) {
@@ -74,13 +77,16 @@ impl Volume for MemoryVolume {
         })
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<(), Fault>> {
+    fn write(
+        &self,
+        priority: SpacePriority,
+        offset: u64,
+        data: Bytes,
+    ) -> BoxFuture<'_, Result<(), Fault>> {
         assert!(offset + data.len() as u64 <= self.size);
         Box::pin(async move {
             self.thawed().await;
-            if self.is_pool_full.load(Ordering::Relaxed) {
-                return Err(Fault::NoSpace);
-            }
+            self.pool.lock().take(priority, Span { address: offset, length: data.len() as u64 })?;
             let half = data.len() / 2 / BLOCK * BLOCK;
             if half > 0 {
                 self.put(offset as usize, &data[..half]);
@@ -95,6 +101,7 @@ impl Volume for MemoryVolume {
             self.thawed().await;
             let indexes = range.offset() as usize / BLOCK..range.end() as usize / BLOCK;
             self.blocks.lock().extract_if(indexes, |_, _| true).for_each(drop);
+            self.pool.lock().discard(Span::between(range.offset(), range.end()));
             self.put(0, &[]);
             Ok(())
         })
@@ -102,6 +109,10 @@ impl Volume for MemoryVolume {
 
     fn prove(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async { Ok(()) })
+    }
+
+    fn room(&self) -> Option<Room> {
+        self.pool.lock().room()
     }
 
     fn lender(&self) -> Option<&dyn Lender> {

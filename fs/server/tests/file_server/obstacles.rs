@@ -4,7 +4,6 @@ use crate::memory_volume::MemoryVolume;
 use crate::rig::{ORIGIN, PATIENCE, Server};
 use spline_fileserver::format;
 use spline_types::Fault;
-use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
 const SIZE: u64 = 1 << 30;
@@ -12,11 +11,11 @@ const SIZE: u64 = 1 << 30;
 #[tokio::test]
 async fn a_full_pool_fails_the_formatting_which_can_be_repeated() {
     let volume = MemoryVolume::new(SIZE);
-    volume.is_pool_full.store(true, Ordering::Relaxed);
+    volume.pool.lock().leave_room(0);
     let refused = timeout(PATIENCE, format(volume.clone(), ORIGIN)).await.expect("ends");
     assert_eq!(refused, Err(Fault::NoSpace.into()));
 
-    volume.is_pool_full.store(false, Ordering::Relaxed);
+    volume.pool.lock().leave_room(SIZE);
     format(volume.clone(), ORIGIN).await.unwrap();
     Server::open(volume, ORIGIN).mount(1).await.create("a").await;
 }

@@ -13,6 +13,7 @@ mod mounts;
 mod names;
 mod properties;
 mod quotas;
+mod room;
 mod space;
 mod strategies;
 mod tier;

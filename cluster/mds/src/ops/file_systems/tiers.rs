@@ -3,6 +3,7 @@
 
 use super::{Target, server_client};
 use crate::ops::context::Context;
+use crate::ops::room;
 use crate::ops::soft_state::store_query::StoredBackup;
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
@@ -97,12 +98,12 @@ fn settings(
 /// Has all cold data fetched.
 ///
 /// # Errors
-/// `NoSpace` if the volume is too small for that.
+/// `NoSpace` if the volume, its pool or its tenant has too little room for that.
 pub(crate) async fn turn_off(context: &Context, name: &VolumeName) -> Result<(), Refusal> {
     // First, because the server may find a tier that restored metadata lacks.
     let usage = server_client::inspect(context, name).await?.tier_usage;
     let target = Target::Named(name.clone());
-    let Volume { id, size, .. } =
+    let Volume { id, size, attributes, .. } =
         context.meta_log.read(|state| target.find(state).cloned()).await??;
 
     if let Some(usage) = usage.filter(|it| it.cold_bytes > 0 && it.needed_bytes > size) {
@@ -113,6 +114,12 @@ pub(crate) async fn turn_off(context: &Context, name: &VolumeName) -> Result<(),
             ByteSize(size)
         )));
     }
+
+    let cold_bytes = usage.map_or(0, |it| it.cold_bytes);
+    let what = format!("fetching the cold data of {name}");
+    context.meta_log.peek(|state| {
+        room::require(context, state, attributes.pool, id.tenant(), cold_bytes, &what)
+    })?;
     change(context, id, TierCommand::TurnOff).await
 }
 

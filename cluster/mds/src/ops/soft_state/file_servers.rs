@@ -52,6 +52,8 @@ pub(crate) struct Usage {
     pub used_bytes: u64,
     pub total_bytes: u64,
     pub files: u64,
+    /// Of deleted data that its server has not discarded yet.
+    pub retired_bytes: u64,
 }
 
 /// What a server says of a tier.

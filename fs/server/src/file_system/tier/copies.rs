@@ -14,8 +14,9 @@ use std::rc::Rc;
 /// Copies leave this share of the volume to writes.
 const FREE_SHARE: u64 = 10;
 
-/// Whether a copy leaves enough space to writes.
+/// Whether a copy leaves enough of the volume to writes. Fails if the pool is nearly full.
 pub(super) fn has_room_for_copies(engine: &Engine) -> TierResult<bool> {
+    steps::ensure_background_room(engine)?;
     let usage = engine.tree().usage()?;
     let is_awaited = engine.mounts.all.values().any(|mount| mount.waits_for_uploads());
     Ok(!is_awaited && usage.free_bytes >= usage.total_bytes / FREE_SHARE)

@@ -54,6 +54,9 @@ async fn empty(shared: &Shared, object: Object) -> TierResult {
 
         let cold = extents.iter().filter(|extent| !extent.is_cached);
         let cold = Vec::from_iter(cold.map(|&extent| StoredExtent { extent, object }));
+        if !cold.is_empty() {
+            steps::ensure_background_room(&shared.engine())?;
+        }
         let data = shared.update_quietly(|it| it.tier.downloads.begin(&cold, Urgency::Background));
         for (StoredExtent { extent, .. }, data) in cold.into_iter().zip(data.await) {
             match data {

@@ -139,11 +139,18 @@ pub(super) async fn complete(shared: &Shared, id: ObjectId) -> TierResult {
     Ok(())
 }
 
+/// Bringing data back is work in the background (`background_never_fills`).
+pub(super) fn ensure_background_room(engine: &Engine) -> TierResult {
+    if engine.store.pool.room().background == 0 { Err(TierError::PoolNearlyFull) } else { Ok(()) }
+}
+
 /// Copies the data that an extent has had into the volume.
 pub(super) async fn cache(shared: &Shared, whole: ColdExtent, data: &Bytes) -> TierResult {
     let mut at = whole.start;
     while let Some(extent) = whole.within(at..FileRange::around(whole.ino, at).range.end) {
         let part = data.slice((at - whole.start) as usize..(extent.end - whole.start) as usize);
+        shared.until(|engine| engine.may_maintain() && engine.store.pool.may_take_data()).await;
+        ensure_background_room(&shared.engine())?;
         let rest = step(shared, |tier| tier.cache(extent, &part, now_seconds())).await?;
         at = rest.map_or(extent.end, |rest| rest.start);
     }
