@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use spline_process::metrics::{declare_metrics, latency_histogram};
+use spline_types::space::SpacePriority;
 use spline_types::{ChunkOp, Fault};
 use std::fmt::{self, Write};
 use std::sync::atomic::AtomicU64;
@@ -38,6 +39,33 @@ impl EncodeLabelValue for Text {
     }
 }
 
+/// Why a change gets no space.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NoSpaceCause {
+    /// The leader's own disk.
+    Disk,
+    /// The disk of a member, by its last report.
+    Member,
+    /// What the tenant stores.
+    Tenant,
+    /// The number of the tenant's maps.
+    Maps,
+}
+
+impl NoSpaceCause {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::Disk, Self::Member, Self::Tenant, Self::Maps];
+
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Member => "member",
+            Self::Tenant => "tenant",
+            Self::Maps => "maps",
+        }
+    }
+}
+
 declare_metrics! {
     /// The metrics of one chunkserver.
     pub struct Metrics {
@@ -50,6 +78,8 @@ declare_metrics! {
             => "received_frames", "chunk requests and raft messages by transport";
         denied: Family<[(&'static str, &'static str); 1], Counter>
             => "denied_requests", "requests that their sender may not make";
+        space_refusals: Family<[(&'static str, &'static str); 2], Counter>
+            => "space_refusals", "changes that got no space, by priority and cause";
         pub request_bytes: Counter
             => "request_bytes", "bytes of data in chunk requests and answers";
         pub apply_seconds: Histogram = latency_histogram()
@@ -108,6 +138,8 @@ impl Metrics {
             [true, false].map(|is_tls| metrics.frames(is_tls)),
             [Denial::WrongRole, Denial::ForeignGroup, Denial::ForeignVolume]
                 .map(|why| metrics.denied(why)),
+            SpacePriority::ALL
+                .map(|priority| NoSpaceCause::ALL.map(|it| metrics.space_refusals(priority, it))),
         );
         metrics
     }
@@ -120,6 +152,22 @@ impl Metrics {
     /// The counter of the requests that are refused for this reason.
     pub fn denied(&self, why: Denial) -> Counter {
         self.denied.get_or_create(&[("reason", why.label())]).clone()
+    }
+
+    /// The counter of the changes of a priority that got no space for this cause.
+    pub fn space_refusals(&self, priority: SpacePriority, cause: NoSpaceCause) -> Counter {
+        let labels = [("priority", priority.name()), ("cause", cause.label())];
+        self.space_refusals.get_or_create(&labels).clone()
+    }
+
+    /// Counts a change that got no space.
+    pub fn refused_space(&self, priority: SpacePriority, cause: NoSpaceCause) {
+        self.space_refusals(priority, cause).inc();
+        // Work in the background pauses before the tenant has reached a limit.
+        let is_of_tenant = matches!(cause, NoSpaceCause::Tenant | NoSpaceCause::Maps);
+        if is_of_tenant && priority != SpacePriority::Background {
+            self.tenant_refusals.inc();
+        }
     }
 
     /// Counts an answered request.

@@ -256,7 +256,7 @@ impl Service {
 
     async fn answer(&self, frame: Frame, peer: &Peer, rights: Rights) -> (Reply, Vec<Bytes>) {
         let start = Instant::now();
-        let (command, terms) = match decode_request_with(&frame.meta) {
+        let (command, mut terms) = match decode_request_with(&frame.meta) {
             Ok(decoded) => decoded,
             Err(error) => {
                 if self.may_log_refusal() {
@@ -270,6 +270,7 @@ impl Service {
             // guest.
             return (Reply::failed(Fault::Unavailable(Unavailable::NotLeader)), Vec::new());
         }
+        terms.priority = rights.priority(terms.priority);
 
         let copyset = self.copysets.get(command.copyset);
         let result = match &copyset {

@@ -13,8 +13,10 @@ use crate::transport::mds::eras::{layers_of, segments_of};
 use crate::transport::{Network, Transport};
 use crate::volume::Session;
 use crate::volume::clone_layers::{LayerRead, is_zero};
+use bytes::Bytes;
 use spline_rpc::mds as pb;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES, CHUNK_PART_BYTES, EIGHTH_BYTES};
+use spline_types::space::SpacePriority;
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Extent, Fault, OnUnavailable, VolumeId,
 };
@@ -64,7 +66,8 @@ impl Flattener {
     /// Waits while the cluster can not serve that. May be dropped at any time.
     ///
     /// # Errors
-    /// As the copysets return them: `NoSpace`, `Corrupt`, `Gone`.
+    /// As the copysets return them: `Corrupt`, `Gone`, or `NoSpace` while a disk or the tenant is
+    /// nearly full. What was copied up stays, so a later call goes on from there.
     pub async fn copy_up(&self, index: ChunkIndex) -> Result<u64, Fault> {
         let chunk = ChunkId { volume: self.volume, index };
         let Some(copyset) = self.segments.copyset_of(index) else {
@@ -85,6 +88,10 @@ impl<N: Network> Session<N> {
                 LayerRead { chunk: chunk.index, op, range, give_up_at: None },
             )
         };
+        let copy_up = |range: ChunkRange, data: Option<Bytes>| {
+            self.copy_up(SpacePriority::Background, Span { range, ..whole }, data, None)
+        };
+
         let bitmap = self.bitmap(whole).await?;
         let is_open = |range| bitmap.gaps(range).next().is_some();
         if !is_open(whole.range) {
@@ -97,7 +104,7 @@ impl<N: Network> Session<N> {
         if bitmap.gaps(whole.range).all(|gap| gap.offset() >= end)
             && let Some(range) = ChunkRange::new(end, CHUNK_BYTES - end)
         {
-            return self.copy_up(Span { range, ..whole }, None, None).await.map(|()| 0);
+            return copy_up(range, None).await.map(|()| 0);
         }
 
         let mut sent = 0;
@@ -106,7 +113,7 @@ impl<N: Network> Session<N> {
                 continue;
             }
             if !has_data {
-                self.copy_up(Span { range, ..whole }, None, None).await?;
+                copy_up(range, None).await?;
                 continue;
             }
             let mut data = look(ChunkOp::Read, range).await?.into_data()?;
@@ -116,7 +123,7 @@ impl<N: Network> Session<N> {
                 let data = Some(data.split_to(range.length() as usize)).filter(|_| has_data);
                 if is_open(range) {
                     sent += data.as_ref().map_or(0, |data| data.len() as u64);
-                    self.copy_up(Span { range, ..whole }, data, None).await?;
+                    copy_up(range, data).await?;
                 }
             }
         }

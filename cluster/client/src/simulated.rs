@@ -14,12 +14,13 @@ use bytes::Bytes;
 use spline_process::clock::Moment;
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::lock::Mutex;
+use spline_types::space::SpacePriority;
 use spline_types::{
     ChunkChanges, ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId,
     CloneBitmap, CopysetId, Epoch, Era, Extent, Fault, Invalid, OnUnavailable, VolumeId,
 };
 use spline_wire::CallError;
-use spline_wire::chunk_messages::{ReadTerms, encode_extents};
+use spline_wire::chunk_messages::{RequestTerms, encode_extents};
 use spline_wire::clone_payloads::{encode_bitmap, encode_changes};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -51,6 +52,8 @@ pub(crate) struct State {
     /// The id and port of the living worker.
     pub(crate) worker: Option<u16>,
     pub(crate) sent: Vec<ChunkCommand>,
+    /// Changes with a lower priority get no space.
+    pub(crate) lowest_priority: Option<SpacePriority>,
     pub(crate) reports: Vec<Vec<SessionEra>>,
     pub(crate) mds_is_old: bool,
     /// For how long this host was suspended.
@@ -155,7 +158,7 @@ impl Network for Simulated {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        _: ReadTerms,
+        terms: RequestTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
@@ -163,6 +166,9 @@ impl Network for Simulated {
             return Err(CallError::NotSent("refused".into()));
         }
         self.state().sent.push(*command);
+        if command.op.modifies() && Some(terms.priority) < self.state().lowest_priority {
+            return Ok(answer(Err(Fault::NoSpace)));
+        }
         let slow = self.state().slow.get(&command.chunk.volume.get()).copied();
         let late = self.state().late.take();
         let answered = async {

@@ -11,7 +11,7 @@ use crate::retry::Outcome;
 use bytes::Bytes;
 use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
-use spline_wire::chunk_messages::ReadTerms;
+use spline_wire::chunk_messages::RequestTerms;
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(crate) trait Network: Send + Sync + 'static {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        terms: ReadTerms,
+        terms: RequestTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send;
@@ -81,7 +81,7 @@ impl Network for Transport {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        terms: ReadTerms,
+        terms: RequestTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {

@@ -27,12 +27,13 @@ use clone_layers::bitmap_cache::BitmapCache;
 use local_replica::SentChange;
 use spline_keys::VolumeKey;
 use spline_types::lock::Mutex;
+use spline_types::space::SpacePriority;
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, CopysetId, Epoch, Era, Fault, FenceTag, Invalid,
     OnUnavailable, Seq, Unavailable, View, VolumeId,
 };
 use spline_wire::CallError;
-use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms, decode_extents};
+use spline_wire::chunk_messages::{EndedSessions, ReadMode, RequestTerms, decode_extents};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -114,6 +115,7 @@ pub(crate) type Unsynced = Arc<Mutex<UnsyncedChanges>>;
 /// The progress of one span.
 struct Progress {
     aim: ChunkView,
+    priority: SpacePriority,
     /// How long the next attempt may take.
     patience: Duration,
     /// The highest seq that was abandoned, that is, given up without a definite answer.
@@ -178,8 +180,19 @@ impl<N: Network> Session<N> {
         }
     }
 
-    pub(crate) async fn execute(
+    /// Executes a span of a guest.
+    pub(crate) fn execute(
         &self,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> impl Future<Output = Result<SpanAnswer, Fault>> {
+        self.execute_with(SpacePriority::Guest, span, payload)
+    }
+
+    /// All that the span writes has its `priority`, also the edges that it copies up or encrypts.
+    pub(crate) async fn execute_with(
+        &self,
+        priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
     ) -> Result<SpanAnswer, Fault> {
@@ -193,7 +206,9 @@ impl<N: Network> Session<N> {
         let range = range.in_volume(span.chunk.index);
         let _lock = if span.op.modifies() { Some(self.changes.lock(range).await) } else { None };
 
-        let stored = |span, payload| self.execute_stored(span, payload, give_up_at);
+        let is_discard = span.op == ChunkOp::Discard;
+        let priority = if is_discard { priority.max(SpacePriority::Discard) } else { priority };
+        let stored = |span, payload| self.execute_stored(priority, span, payload, give_up_at);
         let answer = match &self.key {
             None => stored(span, payload).await,
             Some(key) => Box::pin(Encrypted { key, stored }.execute(span, payload)).await,
@@ -207,27 +222,39 @@ impl<N: Network> Session<N> {
     /// Executes a span of the data as chunkservers have it.
     async fn execute_stored(
         &self,
+        priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
     ) -> Result<SpanAnswer, Fault> {
         if is_layered(&self.layers, span.chunk.index) {
             // Boxed: its state is large, and would be moved with the requests of all other volumes.
-            return Box::pin(self.execute_layered(span, payload, give_up_at)).await;
+            return Box::pin(self.execute_layered(priority, span, payload, give_up_at)).await;
         }
         if !self.layers.is_empty() {
-            return Box::pin(self.execute_beside_layers(span, payload, give_up_at)).await;
+            return Box::pin(self.execute_beside_layers(priority, span, payload, give_up_at)).await;
         }
-        let body = self
-            .call_nearest(span, ChunkView::Session { layered: false }, payload, give_up_at)
-            .await?;
+        let aim = ChunkView::Session { layered: false };
+        let body = self.call_nearest(priority, span, aim, payload, give_up_at).await?;
         answer_of(&span, body).inspect_err(|fault| self.metrics.failed(*fault))
+    }
+
+    /// As [`Session::call_with`], for a span that takes no space.
+    pub(crate) fn call(
+        &self,
+        span: Span,
+        aim: ChunkView,
+        payload: Vec<Bytes>,
+        give_up_at: Option<Instant>,
+    ) -> impl Future<Output = Result<Bytes, Fault>> {
+        self.call_with(SpacePriority::Guest, span, aim, payload, give_up_at)
     }
 
     /// Sends a span to its copyset until there is an answer, or until `give_up_at`. Returns the
     /// answer's payload.
-    pub(crate) async fn call(
+    pub(crate) async fn call_with(
         &self,
+        priority: SpacePriority,
         span: Span,
         aim: ChunkView,
         payload: Vec<Bytes>,
@@ -237,7 +264,7 @@ impl<N: Network> Session<N> {
         let inflight = self.metrics.enter();
         let result = self
             .fence
-            .or_fenced(self.drive(span, aim, payload, started, give_up_at))
+            .or_fenced(self.drive(priority, span, aim, payload, started, give_up_at))
             .await
             .flatten();
         if result == Err(Fault::Fenced) {
@@ -248,6 +275,8 @@ impl<N: Network> Session<N> {
         match result {
             // The usual course of a clone's requests.
             Ok(_) | Err(Fault::Invalid(Invalid::Uncovered | Invalid::Gone)) => {}
+            // The work only pauses.
+            Err(Fault::NoSpace) if priority == SpacePriority::Background => {}
             Err(fault) => self.metrics.failed(fault),
         }
         result
@@ -263,6 +292,7 @@ impl<N: Network> Session<N> {
 
     async fn drive(
         &self,
+        priority: SpacePriority,
         span: Span,
         aim: ChunkView,
         payload: Vec<Bytes>,
@@ -271,6 +301,7 @@ impl<N: Network> Session<N> {
     ) -> Result<Bytes, Fault> {
         let mut progress = Progress {
             aim,
+            priority,
             patience: self.config.attempt_timeout,
             abandoned: None,
             index: None,
@@ -346,11 +377,13 @@ impl<N: Network> Session<N> {
         self.settled(&span, &progress).await;
 
         if let Some(change) = &mut change {
-            // A clone's write is refused like this before its edges are copied up.
-            let had_no_effect =
-                result == Err(Fault::Invalid(Invalid::Uncovered)) && progress.abandoned.is_none();
+            // Whatever a refused change has written is in the log before the refusal. A clone's
+            // write is refused as uncovered before its edges are copied up.
+            let is_refused =
+                matches!(result, Err(Fault::NoSpace | Fault::Invalid(Invalid::Uncovered)));
+            let has_ended = result.is_ok() || (is_refused && progress.abandoned.is_none());
             // Only an older build tells no index, and every grant comes after its last answer.
-            change.index = (result.is_ok() || had_no_effect).then_some(progress.index.unwrap_or(0));
+            change.index = has_ended.then_some(progress.index.unwrap_or(0));
         }
         result
     }
@@ -379,9 +412,10 @@ impl<N: Network> Session<N> {
         };
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
         let grant_request = self.grant_request(span, progress.aim);
-        let terms = ReadTerms {
+        let terms = RequestTerms {
             mode: grant_request.as_ref().map_or(ReadMode::Leader, |request| request.mode),
             ended: self.ended.filter(|_| attempt.is_some()),
+            priority: if op.modifies() { progress.priority } else { SpacePriority::Guest },
         };
 
         let deadline = until(progress.patience, progress.give_up_at);

@@ -12,8 +12,10 @@ use crate::span::{Span, SpanAnswer};
 use crate::transport::Transport;
 use crate::volume::{SLOW, Session, Unsynced, Writers, passed, until};
 use bytes::Bytes;
+use spline_types::space::SpacePriority;
 use spline_types::{CopysetId, Epoch, Fault, SegmentIndex, VolumeId, VolumeKind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 impl ClusterClient {
@@ -31,6 +33,9 @@ pub struct VolumeClient {
     pub(crate) epoch: Epoch,
     pub(crate) targets: Arc<FenceTargets>,
     recovery_report: Arc<RecoveryReport>,
+    /// Whether the metadata server has refused the last call for lack of space. Paused work asks
+    /// again and again, so only the first refusal is logged.
+    lacks_space: Arc<AtomicBool>,
     pub(crate) session: Arc<Session<Transport>>,
 }
 
@@ -67,6 +72,7 @@ impl VolumeClient {
             volume,
             epoch,
             targets,
+            lacks_space: Arc::default(),
             session: Arc::new(session),
         }
     }
@@ -81,6 +87,19 @@ impl VolumeClient {
     /// completely, partly or not at all.
     pub async fn execute(&self, span: Span, payload: Vec<Bytes>) -> Result<SpanAnswer, Fault> {
         self.session.execute(span, payload).await
+    }
+
+    /// As [`VolumeClient::execute`], which takes space for a guest.
+    ///
+    /// # Errors
+    /// As there. `NoSpace` affects no other span, and this one may be executed again later.
+    pub async fn execute_with(
+        &self,
+        priority: SpacePriority,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> Result<SpanAnswer, Fault> {
+        self.session.execute_with(priority, span, payload).await
     }
 
     /// Lets the metadata server cut the volume, until the session ends. Called once, when no older
@@ -131,7 +150,10 @@ impl VolumeClient {
 
         loop {
             let error = match session.fence.or_fenced(ask()).await? {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => {
+                    self.lacks_space.store(false, Ordering::Relaxed);
+                    return Ok(answer);
+                }
                 Err(error) => error,
             };
             let fault = error.fault();
@@ -139,7 +161,9 @@ impl VolumeClient {
                 self.fence();
             }
             if !matches!(fault, Fault::Unavailable(_)) || passed(give_up_at) {
-                tracing::warn!(%error, %volume, "can not {what}");
+                if fault != Fault::NoSpace || !self.lacks_space.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(%error, %volume, "can not {what}");
+                }
                 return Err(fault);
             }
             let waited = started.elapsed();

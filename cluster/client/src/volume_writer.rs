@@ -15,6 +15,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use spline_keys::VolumeKey;
 use spline_types::geometry::{chunk_ranges, segment_of};
 use spline_types::lock::Mutex;
+use spline_types::space::SpacePriority;
 use spline_types::{
     BlockOp, ByteRange, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault,
     Geometry, Invalid, OnUnavailable, Replication, SegmentIndex, Unavailable, VolumeId, VolumeName,
@@ -42,6 +43,7 @@ type Segment = Arc<OnceCell<Arc<[CopysetId]>>>;
 pub struct VolumeWriter {
     client: VolumeClient,
     geometry: Geometry,
+    priority: SpacePriority,
     /// A larger size than at the opening, or 0.
     grown: AtomicU64,
     segments: Mutex<HashMap<SegmentIndex, Segment>>,
@@ -189,9 +191,17 @@ impl VolumeWriter {
             _renewing: RenewalTask::start(&client.session, renewals),
             client,
             geometry: opened.geometry,
+            priority: SpacePriority::Guest,
             grown: AtomicU64::new(0),
             segments: Mutex::new(segments.collect()),
         }
+    }
+
+    /// Says for whom its writes take space, and those of its successors. The default is a guest.
+    #[must_use]
+    pub fn with_priority(mut self, priority: SpacePriority) -> Self {
+        self.priority = priority;
+        self
     }
 
     /// Opens the session that follows this one of a file server. Until
@@ -220,7 +230,7 @@ impl VolumeWriter {
         // A copyset without a quorum never answers the successor, and a salvage asks only that.
         let evidence = self.client.session.unsynced.clone();
         let client = VolumeClient::new(&opened, cluster.clone(), evidence);
-        let successor = Self::new(client, &opened, holder);
+        let successor = Self::new(client, &opened, holder).with_priority(self.priority);
         successor.grown_to(self.geometry().size);
         Ok(successor)
     }
@@ -325,10 +335,23 @@ impl VolumeWriter {
     /// # Errors
     /// `Invalid` for a wrong range; otherwise as [`VolumeClient::execute`].
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), Fault> {
+        self.write_with(self.priority, offset, data).await
+    }
+
+    /// As [`VolumeWriter::write`], with another priority than the writer's.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn write_with(
+        &self,
+        priority: SpacePriority,
+        offset: u64,
+        data: Bytes,
+    ) -> Result<(), Fault> {
         let range =
             ByteRange::new(offset, data.len() as u64).ok_or(Fault::Invalid(Invalid::PastEnd))?;
         self.geometry().check(BlockOp::Write, range)?;
-        self.change(range, Some(data)).await
+        self.change(priority, range, Some(data)).await
     }
 
     /// Frees a range. It reads as zeros afterwards.
@@ -336,14 +359,32 @@ impl VolumeWriter {
     /// # Errors
     /// As [`VolumeWriter::write`].
     pub async fn discard(&self, range: ByteRange) -> Result<(), Fault> {
+        self.discard_with(self.priority, range).await
+    }
+
+    /// As [`VolumeWriter::discard`], with another priority than the writer's.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn discard_with(
+        &self,
+        priority: SpacePriority,
+        range: ByteRange,
+    ) -> Result<(), Fault> {
         self.geometry().check(BlockOp::Discard, range)?;
-        self.change(range, None).await
+        self.change(priority, range, None).await
     }
 
     /// Returns when all spans have ended, even if one fails (`no_late_duplicate`).
-    async fn change(&self, range: ByteRange, mut data: Option<Bytes>) -> Result<(), Fault> {
+    async fn change(
+        &self,
+        priority: SpacePriority,
+        range: ByteRange,
+        mut data: Option<Bytes>,
+    ) -> Result<(), Fault> {
         let spans = stream::iter(chunk_ranges(range)).map(|(index, range)| {
             self.change_chunk(
+                priority,
                 index,
                 range,
                 data.as_mut().map(|data| data.split_to(range.length() as usize)),
@@ -359,13 +400,14 @@ impl VolumeWriter {
 
     async fn change_chunk(
         &self,
+        priority: SpacePriority,
         index: ChunkIndex,
         range: ChunkRange,
         data: Option<Bytes>,
     ) -> Result<(), Fault> {
         let op = if data.is_some() { ChunkOp::Write } else { ChunkOp::Discard };
         let Some(span) = self.span(op, index, range).await? else { return Ok(()) };
-        self.client.execute(span, Vec::from_iter(data)).await.map(drop)
+        self.client.execute_with(priority, span, Vec::from_iter(data)).await.map(drop)
     }
 
     /// `None` if the chunk's segment is not allocated. A write allocates it.

@@ -24,8 +24,26 @@ pub enum SpacePriority {
     /// A guest, or a program on a file system.
     #[default]
     Guest,
+    /// The blocks at the edges of a discard, of which it changes only a part. They get less of the
+    /// reserve than a file system does, because any guest can cause them.
+    Discard,
     /// What a file system must write before it can give space back.
     Reserve,
+}
+
+impl SpacePriority {
+    /// All of them, the lowest first.
+    pub const ALL: [Self; 4] = [Self::Background, Self::Guest, Self::Discard, Self::Reserve];
+
+    /// A short lower-case name for logs and metric labels.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Background => "background",
+            Self::Guest => "guest",
+            Self::Discard => "discard",
+            Self::Reserve => "reserve",
+        }
+    }
 }
 
 /// How full a disk or a tenant is, in bytes.

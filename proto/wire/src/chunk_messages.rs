@@ -6,9 +6,10 @@
 //! Flags: 1 snapshot, 2 layered. Version 1 has zeros for flags and era. From level 3 on, a read or
 //! a status with epoch 0 belongs to no session: it sees the present data and logs nothing.
 //!
-//! From version 3 on, 32 bytes of [`ReadTerms`] may follow a request: mode u64 (0: leader, 1: asks
-//! for a grant, 2: follower) | chunkserver or needed index u64 | first and last ended epoch u64
-//! (0: none). They are never logged.
+//! [`RequestTerms`] are never logged. From version 3 on, 32 bytes of them may follow a request:
+//! mode u64 (0: leader, 1: asks for a grant, 2: follower) | chunkserver or needed index u64 | first
+//! and last ended epoch u64 (0: none). From version 4 on, two more bits of the flags have the
+//! priority for space: 0 guest, 4 background, 8 reserve, 12 discard.
 //!
 //! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). From
 //! version 3 on, 32 more may follow: term u64 | node u64 | index u64 | synced index u64. Or 8 with
@@ -17,6 +18,7 @@
 use crate::fault_codes;
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::limits::CHUNK_BYTES;
+use spline_types::space::SpacePriority;
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, ChunkserverId, CopysetId, Epoch, Era,
     Extent, Fault, FenceTag, Level, Seq, Versions, View, VolumeId,
@@ -26,9 +28,10 @@ use std::time::Duration;
 
 /// Versions of these encodings.
 const VERSIONS: Versions = Versions::new(&[
-    (3, Level::SALVAGE), // replies say how far the log is replicated; local reads; diffs
+    (4, Level::SPACE),     // requests say for whom they take space
+    (3, Level::SALVAGE),   // replies say how far the log is replicated; local reads; diffs
     (2, Level::SNAPSHOTS), // eras and layers
-    (1, Level::FIRST),   // the first
+    (1, Level::FIRST),     // the first
 ]);
 /// Bytes of a request's meta.
 pub const REQUEST_BYTES: usize = 64;
@@ -36,7 +39,7 @@ pub const REQUEST_BYTES: usize = 64;
 pub const REPLY_BYTES: usize = 8;
 /// Further bytes of a reply that has a [`Replication`].
 const REPLICATION_BYTES: usize = 32;
-/// Further bytes of a request that has [`ReadTerms`].
+/// Further bytes of a request that has [`RequestTerms`].
 const TERMS_BYTES: usize = 32;
 /// Bytes of an extent.
 pub const EXTENT_BYTES: usize = 8;
@@ -45,6 +48,12 @@ pub const EXTENTS_MAX: usize = CHUNK_BYTES as usize / 512;
 
 const SNAPSHOT: u16 = 1;
 const LAYERED: u16 = 2;
+/// Where the low byte of a request's flags lies, and its bits for the priority.
+const FLAGS_AT: usize = 2;
+const PRIORITY: u8 = BACKGROUND | RESERVE;
+const BACKGROUND: u8 = 4;
+const RESERVE: u8 = 8;
+const DISCARD: u8 = 12;
 const HOLE: u32 = 1;
 const ZERO: u32 = 2;
 
@@ -98,6 +107,24 @@ const fn op_of(number: u8) -> Option<ChunkOp> {
     })
 }
 
+const fn priority_bits(priority: SpacePriority) -> u8 {
+    match priority {
+        SpacePriority::Guest => 0,
+        SpacePriority::Background => BACKGROUND,
+        SpacePriority::Reserve => RESERVE,
+        SpacePriority::Discard => DISCARD,
+    }
+}
+
+const fn priority_of(flags: u8) -> SpacePriority {
+    match flags & PRIORITY {
+        BACKGROUND => SpacePriority::Background,
+        RESERVE => SpacePriority::Reserve,
+        DISCARD => SpacePriority::Discard,
+        _ => SpacePriority::Guest,
+    }
+}
+
 /// All operations that a request can name.
 pub fn operations() -> impl Iterator<Item = ChunkOp> {
     (0..=u8::MAX).filter_map(op_of)
@@ -117,6 +144,10 @@ pub fn level_of(command: &ChunkCommand) -> Level {
 /// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`]
 /// if that is newer.
 pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
+    request_bytes(command, level).freeze()
+}
+
+fn request_bytes(command: &ChunkCommand, level: Level) -> BytesMut {
     let mut meta = BytesMut::with_capacity(REQUEST_BYTES);
     let (level, View { era, snapshot, layered }) = (level.max(level_of(command)), command.view);
     meta.put_u8(VERSIONS.at(level) as u8);
@@ -132,7 +163,7 @@ pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
     meta.put_u64_le(command.fence.seq.get());
     meta.put_u64_le(command.fence.floor.get());
     meta.put_u64_le(if level < Level::SNAPSHOTS { 0 } else { era.get() });
-    meta.freeze()
+    meta
 }
 
 /// Decodes a request's meta.
@@ -141,13 +172,18 @@ pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
 /// `Length`, `Version`, or `Field`: unknown op, a range outside the chunk, a floor above the seq,
 /// or reserved bytes that are not zero.
 pub fn decode_request(meta: &[u8]) -> Result<ChunkCommand, DecodeError> {
+    decode_command(meta, 0)
+}
+
+/// `terms` are the flags that do not belong to the command.
+fn decode_command(meta: &[u8], terms: u8) -> Result<ChunkCommand, DecodeError> {
     check_version(meta)?;
     let bytes: &[u8; REQUEST_BYTES] =
         meta.try_into().map_err(|_| DecodeError::Length(meta.len()))?;
 
     let (offset, length) = (u32_at(bytes, 20), u32_at(bytes, 24));
     let bad = |field, value| DecodeError::Field { field, value };
-    let flags = u16::from_le_bytes([bytes[2], bytes[3]]);
+    let flags = u16::from_le_bytes([bytes[FLAGS_AT] & !terms, bytes[FLAGS_AT + 1]]);
     let (era, unused) = match (bytes[0], u64_at(bytes, 56)) {
         (1, zero) => (Era::FIRST, zero | u64::from(flags)),
         (_, era @ (0 | u64::MAX)) => return Err(bad("era", era)),
@@ -208,21 +244,26 @@ pub struct EndedSessions {
     pub last: Epoch,
 }
 
-/// What a request says about local reads, beside its command.
+/// What a request says beside its command, for the replica that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ReadTerms {
+pub struct RequestTerms {
     /// Only reads heed it.
     pub mode: ReadMode,
     /// Only a request that raises the epoch heeds it.
     pub ended: Option<EndedSessions>,
+    /// Only changes heed it.
+    pub priority: SpacePriority,
 }
 
-/// As [`encode_request`], with terms. They are left out for an older build, which gives no grants
-/// and answers only as leader.
-pub fn encode_request_with(command: &ChunkCommand, terms: ReadTerms, level: Level) -> Bytes {
-    let request = encode_request(command, level);
-    if terms == ReadTerms::default() || level < Level::SALVAGE {
-        return request;
+/// As [`encode_request`], with terms. An older build does not get those that it does not know. It
+/// then answers only as leader, without grants, or takes every change for a guest's.
+pub fn encode_request_with(command: &ChunkCommand, terms: RequestTerms, level: Level) -> Bytes {
+    let mut request = request_bytes(command, level);
+    if terms.priority != SpacePriority::Guest && level >= Level::SPACE {
+        request[FLAGS_AT] |= priority_bits(terms.priority);
+    }
+    if (terms.mode == ReadMode::Leader && terms.ended.is_none()) || level < Level::SALVAGE {
+        return request.freeze();
     }
 
     let [mode, argument] = match terms.mode {
@@ -242,13 +283,21 @@ pub fn encode_request_with(command: &ChunkCommand, terms: ReadTerms, level: Leve
 ///
 /// # Errors
 /// As there; `Field` for an unknown mode.
-pub fn decode_request_with(meta: &[u8]) -> Result<(ChunkCommand, ReadTerms), DecodeError> {
+pub fn decode_request_with(meta: &[u8]) -> Result<(ChunkCommand, RequestTerms), DecodeError> {
     let (request, rest) = meta.split_at(REQUEST_BYTES.min(meta.len()));
-    let command = decode_request(request)?;
+    let priority = match *request {
+        [version, _, flags, ..]
+            if flags & PRIORITY != 0 && u32::from(version) >= VERSIONS.at(Level::SPACE) =>
+        {
+            priority_of(flags)
+        }
+        _ => SpacePriority::Guest,
+    };
+    let command = decode_command(request, priority_bits(priority))?;
 
     let may_have_more = u32::from(request[0]) >= VERSIONS.at(Level::SALVAGE);
     let [mode, argument, first, last] = match rest.as_chunks() {
-        ([], []) => return Ok((command, ReadTerms::default())),
+        ([], []) => return Ok((command, RequestTerms { priority, ..Default::default() })),
         (&[a, b, c, d], []) if may_have_more => [a, b, c, d].map(u64::from_le_bytes),
         _ => return Err(DecodeError::Length(meta.len())),
     };
@@ -261,7 +310,7 @@ pub fn decode_request_with(meta: &[u8]) -> Result<(ChunkCommand, ReadTerms), Dec
     };
     let ended =
         (first > 0).then(|| EndedSessions { first: Epoch::new(first), last: Epoch::new(last) });
-    Ok((command, ReadTerms { mode, ended }))
+    Ok((command, RequestTerms { mode, ended, priority }))
 }
 
 /// The answer of a chunkserver. The payload of the frame carries data and extents.

@@ -36,6 +36,8 @@ pub enum Version {
     V6 = 6,
     /// Chunk replies say how far the log is replicated.
     V7 = 7,
+    /// Chunk requests say for whom they take space.
+    V8 = 8,
 }
 
 /// The version that belongs to a level.
@@ -83,19 +85,19 @@ mod tests {
 
     #[test]
     fn golden_preface() {
-        assert_eq!(preface(), *b"SPLW\x01\x00\x07\x00");
+        assert_eq!(preface(), *b"SPLW\x01\x00\x08\x00");
     }
 
     #[test]
     fn the_highest_common_version_wins_and_none_is_refused() {
-        let newest = Version::V7 as u16;
+        let newest = Version::V8 as u16;
         assert_eq!(choose(preface()).expect("own"), newest);
         assert_eq!(choose(preface_of(1, 900)).expect("newer peer"), newest);
-        assert_eq!(level_of(newest), Level::SALVAGE);
-        assert_eq!(choose(preface_of(1, 4)).expect("previous build"), 4);
+        assert_eq!(level_of(newest), Level::SPACE);
+        assert_eq!(choose(preface_of(1, 7)).expect("previous build"), 7);
         assert_eq!(choose(preface_of(1, 1)).expect("older peer"), 1);
-        let text = choose(preface_of(8, 9)).expect_err("too new").to_string();
-        assert!(text.contains("8 to 9"), "{text}");
+        let text = choose(preface_of(9, 10)).expect_err("too new").to_string();
+        assert!(text.contains("9 to 10"), "{text}");
         assert!(choose(preface_of(0, 0)).is_err());
         assert!(choose(preface_of(2, 1)).is_err());
         assert!(matches!(choose(*b"GET / HT"), Err(WireError::NotSpline { .. })));

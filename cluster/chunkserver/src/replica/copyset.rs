@@ -9,6 +9,7 @@ mod freeing;
 mod local_reads;
 pub mod reads;
 mod snapshots;
+mod space;
 mod tenants;
 
 use crate::replica::grants::Grants;
@@ -19,16 +20,17 @@ use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
 use crate::state_machine::fence::FenceTable;
 use crate::store::chunk_map::Parts;
-use crate::store::{MapId, Reservation, StoreError};
+use crate::store::{MapId, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use local_reads::Succession;
+use space::Admission;
 use spline_process::clock::Moment;
 use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, Role};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable,
 };
-use spline_wire::chunk_messages::{EndedSessions, ReadMode, ReadTerms};
+use spline_wire::chunk_messages::{EndedSessions, ReadMode, RequestTerms};
 use std::sync::{Arc, Mutex, RwLockReadGuard};
 use std::time::Instant;
 use tokio::sync::Semaphore;
@@ -150,17 +152,17 @@ impl Copyset {
     /// `Invalid`; `Fenced`; `NoSpace`; `Unavailable`; `Corrupt` if the block is damaged here and
     /// probably on the other replicas; `Internal` if the disk has failed.
     pub async fn execute(&self, command: ChunkCommand, payload: Bytes) -> Result<Outcome, Fault> {
-        self.serve(command, ReadTerms::default(), payload).await.map(|served| served.outcome)
+        self.serve(command, RequestTerms::default(), payload).await.map(|served| served.outcome)
     }
 
-    /// As [`Copyset::execute`], with the terms for local reads.
+    /// As [`Copyset::execute`], with the terms for local reads and for space.
     ///
     /// # Errors
     /// As there.
     pub async fn serve(
         &self,
         command: ChunkCommand,
-        terms: ReadTerms,
+        terms: RequestTerms,
         payload: Bytes,
     ) -> Result<Served, Fault> {
         if !fits(&command, payload.len()) {
@@ -218,7 +220,7 @@ impl Copyset {
             }
             ChunkOp::Changes | ChunkOp::Diff => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
-                self.change(command, payload, terms.ended).await
+                self.change(command, payload, terms).await
             }
         };
         outcome.map(Served::from)
@@ -305,6 +307,7 @@ impl Copyset {
         };
         let logged = command.encode(payload, self.shared.level());
         let answer = self.group.propose_in(leadership, logged).await.map_err(refused)?;
+        self.note_applied(&command);
         decode_answer(&answer)
     }
 
@@ -312,58 +315,25 @@ impl Copyset {
         &self,
         command: ChunkCommand,
         payload: Bytes,
-        ended: Option<EndedSessions>,
+        terms: RequestTerms,
     ) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
-        let only_bitmaps = command.op == ChunkOp::CopyUp && payload.is_empty();
-        self.ensure_tenant_has_space(&command, only_bitmaps)?;
-        let _room = if only_bitmaps { None } else { self.reserve(&command)? };
+        let Admission::Whole(_room) = self.admit(&command, payload.len(), terms.priority)? else {
+            Box::pin(self.change_in_pieces(command, payload, terms)).await?;
+            return Ok(Outcome::Done);
+        };
+
         // What it has to read is read before it is logged, so that no other write waits for that.
         let misses = self.shared.misses(&command);
         if !misses.is_empty() {
             Box::pin(self.shared.read_ahead(misses)).await;
         }
-        self.propose_after(Command::Chunk(command), payload, ended).await.map(|()| Outcome::Done)
+        self.propose_after(Command::Chunk(command), payload, terms.ended)
+            .await
+            .map(|()| Outcome::Done)
     }
 
-    /// Reserves space for the parts of the chunk that the command writes for the first time or must
-    /// copy; `None` if there are none. This happens before the command is logged, because every
-    /// replica must apply a logged entry.
-    fn reserve(&self, command: &ChunkCommand) -> Result<Option<Reservation>, Fault> {
-        let store = &self.shared.store;
-        let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
-        let missing = store.missing(command, now);
-        let slots = missing.lasting + missing.passing;
-        if slots == 0 {
-            return Ok(None);
-        }
-        if missing.lasting > 0 && self.has_full_member() {
-            return Err(Fault::NoSpace);
-        }
-        match store.disk().slabs.reserve(slots) {
-            // Soon the parts can be written in place.
-            Err(StoreError::Short(_)) if missing.lasting == 0 => {
-                Err(Fault::Unavailable(Unavailable::Overloaded))
-            }
-            reserved => reserved.map(Some).map_err(fault_of_store),
-        }
-    }
-
-    fn has_full_member(&self) -> bool {
-        let full = self.server.full.load();
-        if full.is_empty() {
-            return false;
-        }
-        // A replica that is being added does not count: if its disk is full, it is given up.
-        self.group
-            .status()
-            .voters
-            .into_iter()
-            .map(chunkserver_of)
-            .any(|member| full.contains(&member))
-    }
-
-    async fn read(&self, command: ChunkCommand, terms: ReadTerms) -> Result<Served, Fault> {
+    async fn read(&self, command: ChunkCommand, terms: RequestTerms) -> Result<Served, Fault> {
         for _ in 0..READ_TRIES {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
             self.ensure_valid_view(&command)?;

@@ -1,7 +1,11 @@
 //! What all replicas of a server share: its raft host, its peers, and the memory for requests.
 
+pub(crate) mod space_notes;
+
 use arc_swap::ArcSwap;
+use space_notes::{Holder, SpaceNotes};
 use spline_raft::{Address, HostId, NodeId, RaftHost};
+use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, Fault, TenantId, Unavailable};
 use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -24,6 +28,8 @@ pub struct ServerState {
     pub nearly_full_tenants: ArcSwap<HashSet<TenantId>>,
     /// Tenants that have all the maps that they may have on this chunkserver.
     pub(crate) tenants_at_map_limit: ArcSwap<HashSet<TenantId>>,
+    /// What this server has done to those that are full.
+    pub(crate) space: Mutex<SpaceNotes>,
     /// Addresses and identities of the peers, as the metadata server last said.
     pub book: ArcSwap<HashMap<HostId, Address>>,
     /// The identity of this server.
@@ -39,8 +45,14 @@ pub struct ServerState {
 const TENANT_MAPS_MAX: usize = 1 << 20;
 
 impl ServerState {
-    /// Takes the number of each tenant's maps in all replicas.
+    /// Takes the number of each tenant's maps in all replicas, at each heartbeat. Those that are no
+    /// longer full then get their whole reserve back.
     pub(crate) fn note_maps(&self, counts: BTreeMap<TenantId, usize>) {
+        self.space.lock().keep_taken(|holder| match holder {
+            Holder::Disk(id) => self.full.load().contains(&id),
+            Holder::Tenant(id) => self.full_tenants.load().contains(&id),
+        });
+
         let at_limit = counts.into_iter().filter(|(_, maps)| *maps >= TENANT_MAPS_MAX);
         let at_limit = Arc::new(at_limit.map(|(tenant, _)| tenant).collect());
         let before = self.tenants_at_map_limit.swap(at_limit);
@@ -69,6 +81,7 @@ impl ServerState {
             nearly_full: ArcSwap::default(),
             nearly_full_tenants: ArcSwap::default(),
             tenants_at_map_limit: ArcSwap::default(),
+            space: Mutex::default(),
             book: ArcSwap::default(),
             identity,
             restoring: tokio::sync::Mutex::default(),

@@ -6,6 +6,7 @@
 use crate::denial::Denial;
 use crate::replica::registry::Copysets;
 use spline_trust::{Peer, Refusal, Role, Trust};
+use spline_types::space::SpacePriority;
 use spline_types::{Access, ChunkCommand, ChunkOp, ChunkserverId, CopysetId, TenantId};
 use spline_wire::Identity;
 use spline_wire::access::{check_id, role_of};
@@ -92,6 +93,15 @@ impl Rights {
         }
     }
 
+    /// The priority for space that a request gets. A tenant's host could otherwise pass its limit,
+    /// and use up the reserve of the file systems.
+    pub(crate) fn priority(self, claimed: SpacePriority) -> SpacePriority {
+        match (self, claimed) {
+            (Self::Tenant(_), SpacePriority::Reserve) => SpacePriority::Guest,
+            _ => claimed,
+        }
+    }
+
     /// Checks a message of raft.
     ///
     /// # Errors
@@ -119,5 +129,18 @@ fn is_for_workers(command: &ChunkCommand) -> bool {
     match command.op {
         ChunkOp::Read | ChunkOp::Status | ChunkOp::Changes | ChunkOp::Diff => command.view.snapshot,
         op => matches!(op, ChunkOp::CopyUp | ChunkOp::Bitmap),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenants_host_never_gets_the_reserve_of_file_systems() {
+        let (tenant, reserve) = (Rights::Tenant(TenantId::new(7)), SpacePriority::Reserve);
+        assert_eq!(tenant.priority(reserve), SpacePriority::Guest);
+        assert_eq!(tenant.priority(SpacePriority::Background), SpacePriority::Background);
+        assert_eq!(Rights::Gateway.priority(reserve), reserve);
     }
 }

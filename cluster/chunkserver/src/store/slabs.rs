@@ -114,7 +114,7 @@ pub struct Slabs {
     spare: u64,
     /// Most slots.
     limit: u64,
-    /// Slots that are left for late writes.
+    /// Slots that are left for late writes, and for deletions.
     late: u64,
     largest: u32,
     level: ClusterLevel,
@@ -151,6 +151,8 @@ struct State {
     serves: bool,
     /// Slots that changes under way may need.
     promised: u64,
+    /// For how many more slots the filesystem had room at the last look, with the late ones.
+    room: u64,
     /// Free slots whose space was given back to the filesystem. Nobody gets them before they have
     /// it again.
     lent: Vec<Slot>,
@@ -328,6 +330,7 @@ impl Slabs {
     /// Gives all slots without a name to whoever asks. If not `all_known`, some file could not be
     /// read, and its slots must not be touched: then only new slabs have free slots.
     pub fn serve(&self, all_known: bool) {
+        self.measure_room();
         let mut state = self.lock();
         if all_known {
             state.space.free_unnamed();

@@ -17,7 +17,7 @@ use spline_types::limits::CHUNK_BLOCK_BYTES as BLOCK;
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, Epoch, Era, Fault, FenceTag, Level, Unavailable, View,
 };
-use spline_wire::chunk_messages::{EndedSessions, GRANT, ReadMode, ReadTerms};
+use spline_wire::chunk_messages::{EndedSessions, GRANT, ReadMode, RequestTerms};
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 
@@ -45,12 +45,12 @@ fn command(op: ChunkOp, epoch: u64) -> ChunkCommand {
 }
 
 async fn write(copyset: &Copyset, epoch: u64, ended: Option<EndedSessions>) -> Result<(), Fault> {
-    let (terms, data) = (ReadTerms { mode: ReadMode::Leader, ended }, vec![BYTE; BYTES as usize]);
+    let (terms, data) = (RequestTerms { ended, ..Default::default() }, vec![BYTE; BYTES as usize]);
     copyset.serve(command(ChunkOp::Write, epoch), terms, data.into()).await.map(drop)
 }
 
 async fn read(copyset: &Copyset, command: ChunkCommand, mode: ReadMode) -> Result<Served, Fault> {
-    copyset.serve(command, ReadTerms { mode, ended: None }, Bytes::new()).await
+    copyset.serve(command, RequestTerms { mode, ..Default::default() }, Bytes::new()).await
 }
 
 /// Returns the applied index, if the session gets a grant.

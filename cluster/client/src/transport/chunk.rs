@@ -10,7 +10,7 @@ use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::lock::RwLock;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
-use spline_wire::chunk_messages::{ReadTerms, Reply, encode_request_with};
+use spline_wire::chunk_messages::{Reply, RequestTerms, encode_request_with};
 use spline_wire::relay::Server;
 use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
 use std::collections::{BTreeMap, HashMap};
@@ -49,7 +49,7 @@ impl Chunkservers {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        terms: ReadTerms,
+        terms: RequestTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {

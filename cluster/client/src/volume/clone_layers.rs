@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use overlay::{OwnData, between, padded, zeros};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::space::SpacePriority;
 use spline_types::{
     ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, CopysetId, Fault, Invalid, VolumeId,
 };
@@ -53,6 +54,7 @@ impl<N: Network> Session<N> {
     /// Executes a span of a clone's chunk that has a layer below it.
     pub(crate) async fn execute_layered(
         &self,
+        priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
@@ -60,7 +62,7 @@ impl<N: Network> Session<N> {
         let look =
             LayerRead { chunk: span.chunk.index, op: span.op, range: span.range, give_up_at };
         if span.op.modifies() {
-            self.change_clone(span, payload, look).await.map(|_| SpanAnswer::Written)
+            self.change_clone(priority, span, payload, look).await.map(|_| SpanAnswer::Written)
         } else {
             self.look_at_clone(span, look).await
         }
@@ -69,6 +71,7 @@ impl<N: Network> Session<N> {
     /// Executes a span of a clone's chunk that has no layer below it.
     pub(crate) async fn execute_beside_layers(
         &self,
+        priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
         give_up_at: Option<Instant>,
@@ -77,16 +80,17 @@ impl<N: Network> Session<N> {
         if matches!(span.op, ChunkOp::Write | ChunkOp::WriteZeroes)
             && self.writers != Writers::Borrower
         {
-            self.mark_clone(span, give_up_at).await;
+            self.mark_clone(priority, span, give_up_at).await;
         }
 
         let aim = ChunkView::Session { layered: false };
-        let call = || self.call_nearest(span, aim, payload.clone(), give_up_at);
+        let call = || self.call_nearest(priority, span, aim, payload.clone(), give_up_at);
         let body = match call().await {
             // The chunk was first written while a restore had lost the layer, and took it for
             // larger.
             Err(UNCOVERED) if is_known(&self.layers, span.chunk.volume) => {
-                self.copy_up(Span { range: ChunkRange::whole(), ..span }, None, give_up_at).await?;
+                let whole = Span { range: ChunkRange::whole(), ..span };
+                self.copy_up(priority, whole, None, give_up_at).await?;
                 call().await
             }
             answer => answer,
@@ -97,13 +101,13 @@ impl<N: Network> Session<N> {
     /// Leaves a clone bitmap in the copyset of a write that makes none. Only clone bitmaps tell
     /// restored metadata that a volume is a clone; without any, it would come back with zeros for
     /// its layer. The clone bitmap takes no slot and needs no layer.
-    async fn mark_clone(&self, write: Span, give_up_at: Option<Instant>) {
+    async fn mark_clone(&self, priority: SpacePriority, write: Span, give_up_at: Option<Instant>) {
         // With a gap before it, no build takes it for the work of a flatten.
         let Some(range) = ChunkRange::new(CHUNK_BLOCK_BYTES, CHUNK_BLOCK_BYTES) else { return };
         let mark = Span { chunk: ChunkId { index: MARK, ..write.chunk }, range, ..write };
         // What hinders the mark also hinders the write, which then returns the fault.
         if !self.bitmaps.is_marked.load(Ordering::Acquire)
-            && self.copy_up(mark, None, give_up_at).await.is_ok()
+            && self.copy_up(priority, mark, None, give_up_at).await.is_ok()
         {
             self.bitmaps.is_marked.store(true, Ordering::Release);
         }
@@ -129,18 +133,20 @@ impl<N: Network> Session<N> {
 
     async fn change_clone(
         &self,
+        priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
         look: LayerRead,
     ) -> Result<Bytes, Fault> {
         let _noted = self.bitmaps.changing(span.chunk, span.range);
-        let change = || self.call(span, ChunkView::CLONE, payload.clone(), look.give_up_at);
+        let change =
+            || self.call_with(priority, span, ChunkView::CLONE, payload.clone(), look.give_up_at);
         match change().await {
             Err(UNCOVERED) => {}
             done => return done,
         }
         let edges = partial_blocks(span.range)
-            .map(|range| self.copy_up_block(Span { range, ..span }, look));
+            .map(|range| self.copy_up_block(priority, Span { range, ..span }, look));
         let copied_up_edges = try_join_all(edges).await;
         // Also after a failure: a flatten may have copied them up.
         match (change().await, copied_up_edges) {
@@ -149,24 +155,32 @@ impl<N: Network> Session<N> {
         }
     }
 
-    async fn copy_up_block(&self, block: Span, look: LayerRead) -> Result<(), Fault> {
+    async fn copy_up_block(
+        &self,
+        priority: SpacePriority,
+        block: Span,
+        look: LayerRead,
+    ) -> Result<(), Fault> {
         let look = LayerRead { op: ChunkOp::Read, range: block.range, ..look };
         let data = tokio::select! {
             biased;
             answer = self.look_through(&self.layers, look) => answer?.into_data()?,
             () = self.copied_up(block) => return Ok(()),
         };
-        self.copy_up(block, Some(data).filter(|data| !is_zero(data)), look.give_up_at).await
+        self.copy_up(priority, block, Some(data).filter(|data| !is_zero(data)), look.give_up_at)
+            .await
     }
 
     /// Sends what the layers show in whole blocks to the clone. `None` stands for zeros.
     pub(crate) async fn copy_up(
         &self,
+        priority: SpacePriority,
         span: Span,
         data: Option<Bytes>,
         give_up_at: Option<Instant>,
     ) -> Result<(), Fault> {
-        self.call(
+        self.call_with(
+            priority,
             Span { op: ChunkOp::CopyUp, ..span },
             ChunkView::BITMAP,
             Vec::from_iter(data),
@@ -231,8 +245,9 @@ impl<N: Network> Session<N> {
             let plain = if is_layered(below, chunk) {
                 None
             } else {
+                let aim = ChunkView::snapshot(era, false);
                 match self
-                    .call_nearest(span, ChunkView::snapshot(era, false), Vec::new(), give_up_at)
+                    .call_nearest(SpacePriority::Guest, span, aim, Vec::new(), give_up_at)
                     .await
                 {
                     // As in `execute_beside_layers`.

@@ -9,9 +9,10 @@ use crate::transport::Network;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use spline_process::clock::Moment;
+use spline_types::space::SpacePriority;
 use spline_types::{ChunkCommand, ChunkOp, Fault, FenceTag, View};
 use spline_wire::CallError;
-use spline_wire::chunk_messages::{ReadMode, ReadTerms};
+use spline_wire::chunk_messages::{ReadMode, RequestTerms};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -55,9 +56,10 @@ pub(super) struct GrantRequest {
 }
 
 impl<N: Network> Session<N> {
-    /// As [`Session::call`], but a read goes to the replica on this host if it may.
+    /// As [`Session::call_with`], but a read goes to the replica on this host if it may.
     pub(crate) async fn call_nearest(
         &self,
+        priority: SpacePriority,
         span: Span,
         aim: ChunkView,
         payload: Vec<Bytes>,
@@ -65,7 +67,7 @@ impl<N: Network> Session<N> {
     ) -> Result<Bytes, Fault> {
         match self.read_locally(span, aim).await {
             Some(body) => Ok(body),
-            None => self.call(span, aim, payload, give_up_at).await,
+            None => self.call_with(priority, span, aim, payload, give_up_at).await,
         }
     }
 
@@ -115,7 +117,7 @@ impl<N: Network> Session<N> {
             ChunkView::Anybody(view) => (NO_SESSION, view),
         };
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
-        let terms = ReadTerms { mode: ReadMode::Follower { needed }, ended: None };
+        let terms = RequestTerms { mode: ReadMode::Follower { needed }, ..Default::default() };
         let deadline = Instant::now() + READ_LIMIT;
 
         let _inflight = self.metrics.enter();

@@ -54,7 +54,7 @@ impl Network for Scripted {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        _: ReadTerms,
+        _: RequestTerms,
         _: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {

@@ -53,7 +53,7 @@ fn golden_terms_and_grant() {
         (ReadMode::AskGrant(ChunkserverId::new(9)), [1, 9, 3, 4]),
         (ReadMode::Follower { needed: 1 << 40 }, [2, 1 << 40, 3, 4]),
     ] {
-        let terms = ReadTerms { mode, ended };
+        let terms = RequestTerms { mode, ended, ..Default::default() };
         let mut golden = [&plain[..], numbers.map(u64::to_le_bytes).as_flattened()].concat();
         assert_eq!(encode_request_with(&command(), terms, Level::SALVAGE), golden);
         assert_eq!(decode_request_with(&golden), Ok((command(), terms)));
@@ -64,13 +64,36 @@ fn golden_terms_and_grant() {
         let unknown = DecodeError::Field { field: "read mode", value: 3 };
         assert_eq!(decode_request_with(&golden), Err(unknown));
     }
-    assert_eq!(encode_request_with(&command(), ReadTerms::default(), Level::SALVAGE), plain);
+    assert_eq!(encode_request_with(&command(), RequestTerms::default(), Level::SALVAGE), plain);
 
     let granted = Reply { grant: Some(7), ..Reply::DONE };
     let golden = [3, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
     assert_eq!(granted.encode(Level::SALVAGE)[..], golden);
     assert_eq!(Reply::decode(&golden), Ok(granted));
     assert_eq!(granted.encode(Level::POOLS).len(), REPLY_BYTES);
+}
+
+#[test]
+fn golden_priorities_which_reach_neither_a_log_nor_an_older_build() {
+    let released = encode_request(&command(), Level::SALVAGE);
+    assert_eq!(released[..4], [3, 2, 0, 0]);
+
+    for (priority, flags) in SpacePriority::ALL.into_iter().zip([4u8, 0, 12, 8]) {
+        let terms = RequestTerms { priority, ..Default::default() };
+        let mut golden = [&[4, 2, flags, 0][..], &released[4..]].concat();
+        assert_eq!(encode_request_with(&command(), terms, Level::SPACE), golden);
+        assert_eq!(decode_request_with(&golden), Ok((command(), terms)));
+        assert_eq!(encode_request_with(&command(), terms, Level::SALVAGE), released);
+
+        let both = RequestTerms { mode: ReadMode::Follower { needed: 1 }, ..terms };
+        let longer = encode_request_with(&command(), both, Level::SPACE);
+        assert_eq!(decode_request_with(&longer), Ok((command(), both)));
+
+        assert_eq!(decode_request(&golden).is_ok(), flags == 0);
+        golden[0] = 3;
+        assert_eq!(decode_request_with(&golden).is_ok(), flags == 0);
+    }
+    assert_eq!(Reply::DONE.encode(Level::SPACE)[..], [4, 0, 0, 0, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -117,7 +140,7 @@ fn what_can_not_be_is_refused() {
         Reply::decode(&[1, 0, 99, 0, 0, 0, 0, 0]),
         Err(DecodeError::Field { field: "fault", value: 99 })
     );
-    assert_eq!(Reply::decode(&[4, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(4)));
+    assert_eq!(Reply::decode(&[5, 0, 0, 0, 0, 0, 0, 0]), Err(DecodeError::Version(5)));
     assert_eq!(Reply::decode(&[]), Err(DecodeError::Length(0)));
     let extents = |bytes: &[u8]| decode_extents(bytes).is_err();
     assert!(extents(&[0; 8]) && extents(&[1, 0, 0, 0, 4, 0, 0, 0]) && extents(&[1; 7]));

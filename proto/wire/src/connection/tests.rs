@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpListener;
 
-const NEWEST: u16 = Version::V7 as u16;
+const NEWEST: u16 = Version::V8 as u16;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
@@ -224,7 +224,7 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
 
     for (store, level, why) in [
         ("old", Level::NAMED, "store=new meant=old"),
-        ("new", Level::new(7), "the caller's build is too old"),
+        ("new", Level::new(8), "the caller's build is too old"),
     ] {
         match meet(store, level).await {
             (Err(WireError::Refused { reason: told }), Err(WireError::NotForUs { reason })) => {

@@ -82,8 +82,8 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let clients = Clients::start(cluster, 1)?;
-    ensure_raised(cluster, (0, 6))?;
-    ensure_raised(cluster, (6, 6)).context("this build knows no further level")?;
+    ensure_raised(cluster, (0, 7))?;
+    ensure_raised(cluster, (7, 7)).context("this build knows no further level")?;
 
     // The older build can still read everything that the next one has written.
     for is_next in [true, false] {
@@ -104,13 +104,13 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.wait_for_metadata_group()?;
     ensure_refused(cluster, &UPGRADE, "metadata server")?;
     restart(cluster.metadata_server(follower), true)?;
-    ensure_raised(cluster, (6, 7))?;
+    ensure_raised(cluster, (7, 8))?;
     cluster.wait_for_heartbeats()?;
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
 
     ensure_too_old(&mut cluster.mds, "start the newer binary")?;
-    ensure_too_old(&mut cluster.chunkservers[0], "level=7 known=0-6")?;
+    ensure_too_old(&mut cluster.chunkservers[0], "level=8 known=0-7")?;
     wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;

@@ -1,11 +1,11 @@
-//! What a replica refuses of tenants: new ids and new space beyond their limits, and reads of
-//! public snapshots that are not finished.
+//! What a replica refuses of tenants: new ids beyond their limit, and reads of public snapshots
+//! that are not finished.
 //!
-//! Called by the service and the copyset, before a command is logged. Must not know: who a tenant
-//! is. Invariants: `tenant_is_confined`, `bounded`.
+//! Called by the service, before a command is logged. Must not know: who a tenant is.
+//! Invariants: `tenant_is_confined`, `bounded`.
 
 use super::Copyset;
-use spline_types::{ChunkCommand, ChunkOp, Fault, Unavailable};
+use spline_types::{ChunkCommand, Fault, Unavailable};
 
 impl Copyset {
     /// Lets another tenant read a public snapshot only if the metadata server has listed it. A read
@@ -46,42 +46,9 @@ impl Copyset {
         if ids < ids_max() {
             return Ok(());
         }
-        Err(self.refusal_for_space())
-    }
 
-    /// Refuses a change that needs a slot or a map, if the volume's tenant may have no more.
-    pub(super) fn ensure_tenant_has_space(
-        &self,
-        command: &ChunkCommand,
-        only_bitmaps: bool,
-    ) -> Result<(), Fault> {
-        let tenant = command.chunk.volume.tenant();
-        if tenant.is_operator() {
-            return Ok(());
-        }
-        let is_full = self.server.full_tenants.load().contains(&tenant);
-        if !is_full && !self.server.tenants_at_map_limit.load().contains(&tenant) {
-            return Ok(());
-        }
-
-        let store = &self.shared.store;
-        let now = self.fence().eras_of(command.chunk.volume).moment(command.view.era);
-        let needs_map = match store.get(command.chunk) {
-            Some(chunk) => chunk.map().history.is_needed(now),
-            None => command.op != ChunkOp::Discard || command.view.layered,
-        };
-        if needs_map || (is_full && !only_bitmaps && store.missing(command, now).lasting > 0) {
-            return Err(self.refusal_for_space());
-        }
-        Ok(())
-    }
-
-    /// A follower may lag, and its `NoSpace` would reach a guest.
-    fn refusal_for_space(&self) -> Fault {
-        if self.group.status().role != spline_raft::Role::Leader {
-            return Fault::Unavailable(Unavailable::NotLeader);
-        }
-        self.shared.metrics.tenant_refusals.inc();
-        Fault::NoSpace
+        let fault = self.as_leader(Fault::NoSpace);
+        self.shared.metrics.tenant_refusals.inc_by((fault == Fault::NoSpace).into());
+        Err(fault)
     }
 }

@@ -37,6 +37,13 @@ impl Slabs {
         available(&self.dir).unwrap_or(0).saturating_sub(self.kept()) / SLOT_BYTES
     }
 
+    /// Notes the room of the filesystem, so that no write has to ask for it.
+    pub(super) fn measure_room(&self) {
+        let for_others = HEADROOM + (self.claim)().later;
+        let room = available(&self.dir).unwrap_or(0).saturating_sub(for_others) / SLOT_BYTES;
+        self.lock().room = room;
+    }
+
     /// Returns how many bytes slabs must leave free.
     pub(super) fn kept(&self) -> u64 {
         let is_owed = self.lock().owed > 0;
@@ -45,6 +52,7 @@ impl Slabs {
 
     /// Does one step of the thread's work. Returns whether there may be more to do at once.
     fn work(&self) -> bool {
+        self.measure_room();
         let claimed = (self.claim)().now;
         if claimed > 0 && self.make_room(claimed) {
             return true;
@@ -71,6 +79,7 @@ impl Slabs {
             Ok(slab) => {
                 self.enter(&mut state, vec![Arc::clone(&slab)]);
                 state.space.free_all(slab.first);
+                state.room = state.room.saturating_sub(slab.slots.into());
                 if state.space.free() >= self.spare {
                     self.topped_up(&mut state);
                 }

@@ -2,11 +2,14 @@
 //!
 //! The copyset calls this before it logs a change, because a logged entry must be applied. Must
 //! not know: the log. A reservation covers only this disk. Of the peers' disks only the reports of
-//! the metadata server are known. Invariants: `bounded`.
+//! the metadata server are known. Nothing here makes a system call. Invariants: `bounded`,
+//! `deleting_works`.
 
-use super::{SlabRefusal, Slabs};
+use super::{SlabRefusal, Slabs, State};
 use crate::store::StoreError;
+use crate::store::slab::{SLOT_BYTES, STEP};
 use spline_process::resource_shortage::Shortage;
+use spline_types::space::{Fill, SpacePriority};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -26,35 +29,93 @@ impl Drop for Reservation {
     }
 }
 
+/// The slots that a change must leave to higher priorities, and to changes that are logged already.
+#[derive(Clone, Copy)]
+struct Kept {
+    spare: u64,
+    late: u64,
+}
+
 impl Slabs {
+    /// The most slots that a change should take at once near the end of the space. One such piece
+    /// from each of the three leaders fits into what guests may take of the least spare.
+    pub const PIECE_SLOTS: u32 = 16;
+
+    /// As [`Slabs::reserve_for`], for a guest.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
+        self.reserve_for(SpacePriority::Guest, slots)
+    }
+
     /// Reserves `slots` for a change that is about to be logged.
     ///
     /// # Errors
     /// The reason, if there is no room for them. `Busy` if there may be room after other changes
     /// were applied, or after a checkpoint or merge.
-    pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
-        self.has_room_for(slots).map_err(|why| match why {
-            StoreError::Short(shortage) if shortage.is_room() && self.expects_room() => {
-                self.asked.store(true, Ordering::Relaxed);
-                StoreError::Busy
-            }
-            why => why,
-        })?;
-        let promised = self.lock().promised;
-        // Without other promises a change is always allowed, because spare slots exist for writes
-        // that peers have accepted.
-        if promised > 0 && self.has_room_for(PROMISERS * (promised + slots)).is_err() {
+    pub fn reserve_for(
+        self: &Arc<Self>,
+        priority: SpacePriority,
+        slots: u64,
+    ) -> Result<Reservation, StoreError> {
+        let mut state = self.lock();
+        let available = self.slots_for(&state, priority);
+        if slots > available {
+            return Err(
+                match self.refusal(&state).unwrap_or(SlabRefusal::Short(Shortage::Space)) {
+                    SlabRefusal::Short(shortage) if shortage.is_room() && self.expects_room() => {
+                        self.asked.store(true, Ordering::Relaxed);
+                        StoreError::Busy
+                    }
+                    why => why.into(),
+                },
+            );
+        }
+
+        // Without other promises a change is always allowed, or the last room could not be used.
+        if state.promised > 0 && PROMISERS * (state.promised + slots) > available {
             return Err(StoreError::Busy);
         }
-        self.lock().promised += slots;
+        state.promised += slots;
         Ok(Reservation { slabs: Arc::clone(self), slots })
     }
 
-    /// Whether changes that need more space must be refused, because there are too few free slots
-    /// and no more can be made. The remaining ones are for writes that other replicas have already
-    /// accepted.
+    /// Whether a change should take its `slots` piece by piece. If the peers promised as much at
+    /// the same time, they would together take what it must leave.
+    pub fn needs_pieces(&self, priority: SpacePriority, slots: u64) -> bool {
+        let piece = u64::from(Self::PIECE_SLOTS);
+        slots > piece
+            && (piece..PROMISERS * slots).contains(&self.slots_for(&self.lock(), priority))
+    }
+
+    /// How many slots of a full disk are open to a priority.
+    pub fn reserve_slots(&self, priority: SpacePriority) -> u64 {
+        let kept = self.kept_from(priority);
+        (self.spare - kept.spare) + (self.late - kept.late)
+    }
+
+    /// How full the disk would be with all that is promised, and with `more` slots.
+    pub fn fill_with(&self, more: u64) -> Fill {
+        let state = self.lock();
+        let all = state.space.all();
+        let used = all - state.space.free() - state.lent.len() as u64 + state.promised + more;
+        let capacity = self.limit.min(all + state.room.saturating_sub(self.late));
+        Fill::of_disk(used * SLOT_BYTES, capacity * SLOT_BYTES, self.spare * SLOT_BYTES)
+    }
+
+    /// Whether guests must be refused more space, because there are too few free slots and no more
+    /// can be made. The remaining ones are for deletions, and for writes that other replicas have
+    /// already accepted.
     pub fn full(&self) -> bool {
-        matches!(self.refusal(), Some(SlabRefusal::Short(shortage)) if shortage.is_room())
+        let refusal = self.refusal(&self.lock());
+        matches!(refusal, Some(SlabRefusal::Short(shortage)) if shortage.is_room())
+    }
+
+    /// Whether the disk is full, but checkpoints or merges may soon end that.
+    pub fn is_full_for_now(&self) -> bool {
+        let free_soon = self.lock().space.free() + self.ending.load(Ordering::Relaxed);
+        self.full() && (free_soon >= self.spare || self.unmerged.load(Ordering::Relaxed) > 0)
     }
 
     /// Whether there are fewer free slots than there should always be.
@@ -62,25 +123,38 @@ impl Slabs {
         self.lock().space.free() < self.spare
     }
 
-    /// Returns why more space must be refused, if it must.
-    fn refusal(&self) -> Option<SlabRefusal> {
-        let state = self.lock();
+    /// Returns why guests must be refused more space, if they must.
+    fn refusal(&self, state: &State) -> Option<SlabRefusal> {
         state.refused.filter(|_| state.space.free() < self.spare)
     }
 
-    fn has_room_for(&self, slots: u64) -> Result<(), StoreError> {
-        if let Some(refused) = self.refusal() {
-            return Err(refused.into());
+    /// The first quarter of the spare slots takes the writes that make the disk full.
+    fn kept_from(&self, priority: SpacePriority) -> Kept {
+        let (spare, late) = (self.spare, self.late);
+        match priority {
+            SpacePriority::Background | SpacePriority::Guest => Kept { spare: spare * 3 / 4, late },
+            SpacePriority::Discard => Kept { spare: spare / 2, late: late * 3 / 4 },
+            SpacePriority::Reserve => Kept { spare: spare / 8, late: late / 2 },
         }
-        let (free, all) = {
-            let state = self.lock();
-            (state.space.free(), state.space.all())
+    }
+
+    /// How many slots a priority may take, free ones and those of slabs that can be made.
+    fn slots_for(&self, state: &State, priority: SpacePriority) -> u64 {
+        if priority <= SpacePriority::Guest && self.refusal(state).is_some() {
+            return 0;
+        }
+
+        let kept = self.kept_from(priority);
+        let growth = |kept_late: u64| {
+            let limit = self.limit.saturating_add(self.late - kept_late);
+            let fits = state.room.saturating_sub(kept_late);
+            fits.min(limit.saturating_sub(state.space.all())) / u64::from(STEP) * u64::from(STEP)
         };
-        let missing =
-            slots.saturating_sub(free.saturating_sub(self.logged.load(Ordering::Relaxed)));
-        if missing == 0 || missing <= self.limit.saturating_sub(all).min(self.room()) {
-            return Ok(());
-        }
-        Err(StoreError::Short(Shortage::Space))
+        // A slab that should have fitted was refused, so the file system's figure is wrong.
+        let is_stuck = state.refused.is_some() && growth(self.late) > 0;
+        let new = if is_stuck { 0 } else { growth(kept.late) };
+
+        let logged = self.logged.load(Ordering::Relaxed);
+        (state.space.free() + new).saturating_sub(kept.spare.max(logged))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::store::slot_io::tests::wait;
+use spline_types::space::SpacePriority;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
@@ -187,13 +188,40 @@ fn a_full_directory_says_so_and_recovers() {
 fn no_more_is_promised_than_fits_if_peers_promise_as_much() {
     let (_dir, slabs) = serving(4, 4 * CHUNK);
     until("all space", || slabs.usage().free == 4 * CHUNK);
-    let first = slabs.reserve(256).expect("a chunk");
-    assert!(matches!(slabs.reserve(256), Err(StoreError::Busy)), "peers may promise four more");
-    let little = slabs.reserve(64).expect("there is room for three times as much");
+    // Guests may take a quarter of the spare slots.
+    let first = slabs.reserve(64).expect("there is room");
+    assert!(matches!(slabs.reserve(64), Err(StoreError::Busy)), "peers may promise four more");
+    let little = slabs.reserve(16).expect("there is room for three times as much");
     drop((first, little));
-    drop(slabs.reserve(1024).expect("one change is always allowed"));
-    assert!(matches!(slabs.reserve(1025), Err(StoreError::Short(_))), "there is no such room");
+    drop(slabs.reserve(256).expect("one change is always allowed"));
+    assert!(matches!(slabs.reserve(257), Err(StoreError::Short(_))), "there is no such room");
+    let in_pieces = [85, 86].map(|slots| slabs.needs_pieces(SpacePriority::Guest, slots));
+    assert_eq!(in_pieces, [false, true]);
     assert_eq!(slabs.lock().promised, 0);
+}
+
+#[test]
+fn each_priority_leaves_slots_of_a_full_disk_to_the_next() {
+    let (_dir, slabs) = serving(1, 2 * CHUNK);
+    take(&slabs, 257);
+    until("full", || slabs.full());
+
+    let left = SpacePriority::ALL.map(|priority| {
+        while let Ok(_held) = slabs.reserve_for(priority, 1) {
+            take(&slabs, 1);
+        }
+        slabs.usage().free / SLOT_BYTES
+    });
+    assert_eq!(left, [255, 255, 128, 32]);
+}
+
+#[test]
+fn the_fill_counts_what_is_promised() {
+    let (_dir, slabs) = serving(1, 2 * CHUNK);
+    take(&slabs, 200);
+    assert!(!slabs.fill_with(20).is_nearly_full());
+    let _held = slabs.reserve(20).expect("there is room");
+    assert!(slabs.fill_with(20).is_nearly_full());
 }
 
 #[test]

@@ -307,3 +307,39 @@ async fn a_chunk_that_was_written_over_a_lost_layer_has_zeros_if_the_true_one_la
         assert_eq!(cluster.session(CLONE, &[without_chunks(below)]).read(4095, 2).await, wanted);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_flatten_is_refused_before_a_guests_copy_up_and_goes_on_later() {
+    let (cluster, clone) = clone_over(SET).await;
+    let worker = cluster.session(0, &clone.layers);
+    let chunk = clone.span(ChunkOp::CopyUp, 0, 0).chunk;
+
+    cluster.state().lowest_priority = Some(SpacePriority::Guest);
+    assert_eq!(worker.flatten(SET, chunk).await, Err(Fault::NoSpace));
+    let (write, data) = (clone.span(ChunkOp::Write, 1, 1), vec![Bytes::from_static(&[3])]);
+    let refused = clone.execute_with(SpacePriority::Background, write, data).await;
+    assert_eq!(refused, Err(Fault::NoSpace));
+    assert_eq!(clone.write(0, 1, 2).await, Ok(()));
+
+    cluster.state().lowest_priority = None;
+    assert!(worker.flatten(SET, chunk).await.is_ok_and(|sent| sent > 0));
+    assert_eq!(clone.read(0, 2).await, Ok(vec![2, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_edges_of_a_discard_take_the_reserve_in_a_clone_and_with_a_key() {
+    for key in [None, Some(Arc::new(spline_keys::VolumeKey::generate().unwrap()))] {
+        let cluster = Arc::<Simulated>::default();
+        let open = |volume: u64, layers: &[Layer]| Session {
+            key: key.clone(),
+            ..Arc::into_inner(cluster.session(volume, layers)).unwrap()
+        };
+        open(PARENT, &[]).write(0, 1 << 16, 1).await.unwrap();
+        let clone = open(CLONE, &[layer(PARENT, 1 << 20, SET)]);
+
+        cluster.state().lowest_priority = Some(SpacePriority::Discard);
+        assert_eq!(clone.write(100, 9000, 2).await, Err(Fault::NoSpace));
+        assert_eq!(clone.write(100, 9000, 0).await, Ok(()));
+        assert_eq!(clone.read(99, 9002).await, Ok([&[1][..], &[0; 9000], &[1]].concat()));
+    }
+}

@@ -54,6 +54,8 @@ struct State {
     follower_keeps_up: bool,
     /// The leader is of a build whose answers carry no index.
     is_older: bool,
+    /// The leader refuses writes.
+    is_full: bool,
     /// Before the follower reads.
     follower_delay: Duration,
     /// For the next request to the leader.
@@ -170,10 +172,14 @@ impl Network for Replicas {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        terms: ReadTerms,
+        terms: RequestTerms,
         payload: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
+        if command.op.modifies() && self.state().is_full {
+            return Ok(answer(Err(Fault::NoSpace)));
+        }
+
         let data: Vec<u8> = payload.concat();
         let answer = if to == address(LEADER) {
             timeout_at(deadline, self.answer_as_leader(command, terms.mode, &data)).await
@@ -372,6 +378,17 @@ async fn a_write_that_an_older_leader_has_answered_ends_no_local_reads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_write_that_got_no_space_ends_no_local_reads() {
+    let session = plain().await;
+    session.state().is_full = true;
+    assert_eq!(session.write(block(0), 1).await, Err(Fault::NoSpace));
+
+    session.plant_grant(Moment::now() + FOR_EVER);
+    assert_eq!(session.read(block(0)).await, Ok(0));
+    assert_eq!(session.metrics.local_reads.get(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_change_that_is_dropped_counts_as_failed() {
     let session = granted().await;
     session.state().next.answer = LONG;
@@ -412,7 +429,10 @@ async fn a_snapshot_is_read_from_the_follower_after_one_answer_of_the_leader() {
     let session = plain().await;
     for local_reads in [0, 1] {
         let (read, aim) = (span(ChunkOp::Read, block(0)), ChunkView::snapshot(Era::FIRST, false));
-        let data = session.call_nearest(read, aim, Vec::new(), None).await.expect("reads");
+        let data = session
+            .call_nearest(SpacePriority::Guest, read, aim, Vec::new(), None)
+            .await
+            .expect("reads");
         assert_eq!(data[0], IN_SNAPSHOT);
         assert_eq!(session.metrics.local_reads.get(), local_reads);
     }
