@@ -119,7 +119,11 @@ pub(crate) enum Command {
                             available   what can still be written\n  \
                             promised    the sizes of the pool's volumes\n  \
                             snapshots   what only snapshots hold\n  \
-                            trash       what deleted volumes hold")]
+                            trash       what deleted volumes hold\n  \
+                            garbage     what is not freed yet\n  \
+                            transfers   what unfinished copies of replicas hold\n  \
+                            spare       the part of usable that guests may not take\n  \
+                            full in     the time until it is full, if it grows")]
     Df,
     /// Create, list, change and remove pools, each of which has the disks of one class
     #[command(subcommand, after_help = help_with_example("spline pool create fast --class nvme"))]

@@ -188,6 +188,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'spline_mds_pool_full_in_seconds{cluster="a",pool="bad"}', values: 170000x40}
+      - {series: 'spline_mds_pool_full_in_seconds{cluster="a",pool="well"}', values: 180000x40}
+    alert_rule_test:
+      - {alertname: SplinePoolFillsUp, eval_time: 29m, exp_alerts: []}
+      - alertname: SplinePoolFillsUp
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, pool: bad}
+            exp_annotations:
+              summary: "Pool bad will be full within two days"
+              runbook: monitoring.md#splinepoolfillsup
+
+  - interval: 1m
+    input_series:
       - {series: 'spline_mds_writes{cluster="a",instance="leader",state="wait"}', values: 0 1x90}
       - {series: 'spline_mds_writes{cluster="a",instance="follower",state="wait"}', values: 0x90}
       - {series: 'spline_mds_writes{cluster="well",state="wait"}', values: 0x90}

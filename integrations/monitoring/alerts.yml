@@ -153,6 +153,14 @@ groups:
           summary: "Copysets have lacked a replica for an hour"
           runbook: monitoring.md#splinereplicasmissing
 
+      - alert: SplinePoolFillsUp
+        expr: min by (cluster, pool) (spline_mds_pool_full_in_seconds) < 2 * 86400
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pool {{ $labels.pool }} will be full within two days"
+          runbook: monitoring.md#splinepoolfillsup
+
       - alert: SplineClusterWarning
         expr: |
           max by (cluster, kind) (

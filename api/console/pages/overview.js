@@ -46,6 +46,7 @@ function Pool({ pool }) {
   const snapshots = Math.max(0, Math.min(pool.snapshot_bytes, pool.used_bytes - pool.trash_bytes));
   const volumes = Math.max(0, pool.used_bytes - pool.trash_bytes - snapshots);
   const parts = [[volumes, "volumes"], [snapshots, "snapshots"], [pool.trash_bytes, "trash"]];
+  const others = [[pool.garbage_bytes, "garbage"], [pool.transfer_bytes, "transfers"]].filter(([part]) => part > 0);
   const used = `${bytes(pool.used_bytes)}${pool.usable_bytes ? ` of ${bytes(pool.usable_bytes)}` : ", capacity not known"}`;
 
   return html`
@@ -58,6 +59,8 @@ function Pool({ pool }) {
       <div class="legend">
         ${parts.map(([part, kind]) => html`<span><i class=${kind} />${kind} ${bytes(part)}</span>`)}
         <span>promised ${bytes(pool.promised_bytes)}</span>
+        ${others.map(([part, kind]) => html`<span>${kind} ${bytes(part)}</span>`)}
+        ${pool.full_in_seconds > 0 && html`<span>full in ${duration(pool.full_in_seconds)}</span>`}
       </div>
     </div>`;
 }

@@ -1,7 +1,7 @@
 //! `spline df`
 
 use crate::mds_connection::Caller;
-use crate::ui::output::table;
+use crate::ui::output::{rough_duration, table};
 use spline_admin::pools::Pool;
 use spline_types::ByteSize;
 
@@ -26,6 +26,10 @@ fn describe(pools: &[Pool]) -> String {
         "promised",
         "snapshots",
         "trash",
+        "garbage",
+        "transfers",
+        "spare",
+        "full in",
     ];
     let row = |pool: &Pool| {
         let bytes = [
@@ -36,12 +40,18 @@ fn describe(pools: &[Pool]) -> String {
             pool.promised_bytes,
             pool.snapshot_bytes,
             pool.trash_bytes,
+            pool.garbage_bytes,
+            pool.transfer_bytes,
+            pool.spare_bytes,
         ];
         let first = [pool.name.clone(), pool.class.clone(), pool.replicas.to_string()];
-        first.into_iter().chain(bytes.map(|bytes| ByteSize(bytes).to_string())).collect()
+        let bytes = bytes.map(|bytes| ByteSize(bytes).to_string());
+        let full_in = pool.full_in_seconds.map_or_else(|| "-".to_owned(), rough_duration);
+        first.into_iter().chain(bytes).chain([full_in]).collect()
     };
 
-    let text = table(&titles, &[2, 3, 4, 5, 6, 7, 8, 9], pools.iter().map(row));
+    let numbers = Vec::from_iter(2..titles.len());
+    let text = table(&titles, &numbers, pools.iter().map(row));
     pools.iter().flat_map(remarks).fold(text, |text, remark| format!("{text}! {remark}\n"))
 }
 

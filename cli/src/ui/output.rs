@@ -115,13 +115,19 @@ pub(crate) fn pairs(rows: &[(&str, String)]) -> String {
 
 /// Formats how long ago something was, in the largest unit that fits.
 pub(crate) fn ago(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
+    match ms / 1000 {
         0 => format!("{ms} ms ago"),
-        1..120 => format!("{seconds} s ago"),
-        120..7200 => format!("{} min ago", seconds / 60),
-        7200..172_800 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
+        seconds => format!("{} ago", rough_duration(seconds)),
+    }
+}
+
+/// Formats seconds in the largest unit that fits.
+pub(crate) fn rough_duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
     }
 }
 

@@ -51,6 +51,14 @@ plain_message! {
     pub warnings: Vec<Warning> = plain_list(message.warnings),
     /// Its new volumes are encrypted, and plain ones are refused.
     pub encrypt: bool,
+    /// What is not freed yet: deleted volumes, and what disks use beyond replicas and transfers.
+    pub garbage_bytes: u64,
+    /// What unfinished transfers of replicas have brought.
+    pub transfer_bytes: u64,
+    /// The part of `usable_bytes` that guests may not take.
+    pub spare_bytes: u64,
+    /// When it will be full at the rate of the last day, if it grows.
+    pub full_in_seconds: Option<u64>,
 }
 
 plain_message!(Quota {

@@ -15,6 +15,8 @@ const NEWCOMER_DOWN_LIMIT: Duration = Duration::from_secs(60);
 /// A change without progress for this long is given up. Even the slowest allowed copy sends a piece
 /// every few seconds.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
+/// A copy that never fits is left alone for this long, because its disk may be freeing a replica.
+const NO_ROOM_LIMIT: Duration = Duration::from_secs(60);
 
 /// Why a change is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub enum Cause {
     Newcomer,
     /// It makes no progress.
     Stalled,
+    /// Its copy does not fit.
+    NoRoom,
     /// Its reason is gone.
     Needless,
     /// A repair needs the copyset, or the turn.
@@ -61,13 +65,22 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
         view.server_is(*id, |server| {
             let is_there = server.state == ServerState::Up
                 || (server.state == ServerState::Down && server.silent_for < patience);
-            is_there && !server.full && !server.is_draining
+            // A disk that is full of old data gets room by the change itself.
+            let makes_room =
+                change.is_in_place() && (change.never_fits() || round.holds_its_replicas(*id));
+            let is_background = matches!(change.reason, Reason::Balance | Reason::Zone);
+            let must_give_way = server.full || (is_background && server.fill().is_critical());
+            is_there && (makes_room || !must_give_way) && !server.is_draining
         })
     };
     if change.is_lost || !change.add.iter().all(is_usable) {
         return Some(Cause::Newcomer);
     }
-    if change.stalled_for >= STALL_LIMIT {
+    if change.never_fits() {
+        if change.stalled_for >= NO_ROOM_LIMIT && is_worth_a_new_start(round, copyset, change) {
+            return Some(Cause::NoRoom);
+        }
+    } else if change.stalled_for >= STALL_LIMIT {
         return Some(Cause::Stalled);
     }
 
@@ -77,7 +90,9 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
     let is_enough = change.add.is_empty() && copyset.members.len() <= round.limits.replicas;
     // A cancelled change may complete all the same, and a chunkserver holds only one replica.
     let is_member = |id: &ChunkserverId| change.remove != Some(*id) && copyset.members.contains(id);
-    if change.has_left || is_kept || is_enough || change.add.iter().any(is_member) {
+    // On its own chunkserver, the old replica leaves before the new one is filled.
+    let is_over = change.has_left && !change.is_in_place();
+    if is_over || is_kept || is_enough || change.add.iter().any(is_member) {
         return Some(Cause::Needless);
     }
 
@@ -95,10 +110,26 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
         return Some(Cause::Repair);
     }
 
+    let is_needed = |id| copyset.without_room.contains(&id) && !view.can_spare(copyset, id);
+    if change.is_in_place() && change.remove.is_some_and(is_needed) {
+        return Some(Cause::Unsafe);
+    }
+
     let leader = copyset.leader?;
     let must_hand_over = change.remove == Some(leader)
         || copyset.out_of_reach.contains(&leader)
         || view.server_is(leader, |server| server.is_maintained);
     (must_hand_over || !view.keeps_majority(copyset, &change.add, change.remove))
         .then_some(Cause::Unsafe)
+}
+
+/// Whether a copy that never fits has not been given up on that disk yet, or has another one to
+/// try. Otherwise it waits where it is, and holds nothing.
+fn is_worth_a_new_start(round: &Round, copyset: &CopysetView, change: &Moving) -> bool {
+    let is_untried = |id: &ChunkserverId| !copyset.stalled_on.contains(id);
+    let staying = copyset.after(&[], change.remove);
+    change.add.iter().any(is_untried)
+        || round
+            .newcomer(copyset, &staying, change.remove, change.reason)
+            .is_ok_and(|id| is_untried(&id))
 }

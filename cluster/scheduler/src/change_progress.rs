@@ -65,6 +65,10 @@ impl Memory {
                 .map(|(_, on, _)| *on)
                 .collect();
             if let Some(change) = &mut copyset.change {
+                // A copy that waits for others to end is not stuck.
+                if change.awaits_room() && !change.never_fits() {
+                    self.progress.remove(&copyset.id);
+                }
                 change.stalled_for =
                     age(self.progress.entry(copyset.id).or_insert((copied(copyset.id), now)).1);
             }
@@ -79,7 +83,7 @@ impl Memory {
                 self.transfers
                     .extend(from.map(|from| (copyset, Transfer { from, to, since: now })));
             }
-            Operator::Cancel(id, Cause::Stalled) => {
+            Operator::Cancel(id, Cause::Stalled | Cause::NoRoom) => {
                 let change = view.copyset(id).and_then(|copyset| copyset.change.as_ref());
                 self.stalls.extend(
                     change.into_iter().flat_map(|change| &change.add).map(|on| (id, *on, now)),

@@ -2,11 +2,13 @@
 
 use super::projected_load::REPLICA_BYTES;
 use crate::copyset_members::Site;
+use crate::salvage_plan::TERM_STEP;
 use crate::topology::{ServerState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::{Chunkserver, Copyset, Reason};
 use spline_metadata::refusal::Refusal;
 use spline_types::ordered::set_of;
+use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -44,10 +46,12 @@ pub struct ServerView {
     pub silent_for: Duration,
     /// Time since it came up.
     pub up_for: Duration,
-    /// It has no room for another chunk.
+    /// It runs, and has no room for another chunk.
     pub full: bool,
     /// Bytes that chunks may still take.
     pub free: u64,
+    /// The part of its capacity that guests may not take.
+    pub spare: u64,
     /// How many others can not reach it.
     pub missed_by: usize,
     /// Its host, see [`MetaState::hosts_by_chunkserver`].
@@ -89,7 +93,12 @@ pub struct CopysetView {
     pub stopped: Vec<ChunkserverId>,
     /// Members that are far behind the leader.
     pub lagging: Vec<ChunkserverId>,
-    /// Chunkservers to which a copy has stalled lately.
+    /// Members whose transfer does not fit beside their old data.
+    pub without_room: Vec<ChunkserverId>,
+    /// It was salvaged, or its last new replica never became a member. So if it has too few
+    /// members, it has lost some.
+    pub may_have_shrunk: bool,
+    /// Chunkservers to which a copy has stalled lately, or did not fit.
     pub stalled_on: Vec<ChunkserverId>,
     /// It never had a leader.
     pub is_new: bool,
@@ -97,7 +106,8 @@ pub struct CopysetView {
     pub change: Option<Moving>,
 }
 
-/// A change. A replica may be replaced on its own chunkserver, if it was lost there.
+/// A change. A replica may be replaced on its own chunkserver, if it was lost there or has no room
+/// to catch up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moving {
     /// The chunkservers that get a new replica.
@@ -114,9 +124,33 @@ pub struct Moving {
     pub has_joined: bool,
     /// The old replica is no longer a member.
     pub has_left: bool,
+    /// The space of the transfer to each new replica.
+    pub transfers: BTreeMap<ChunkserverId, TransferSpace>,
+}
+
+impl Moving {
+    /// Whether the new replica takes the place of the old one on the same chunkserver.
+    pub(crate) fn is_in_place(&self) -> bool {
+        self.remove.is_some_and(|id| self.add.contains(&id))
+    }
+
+    /// Whether a new replica waits for space.
+    pub(crate) fn awaits_room(&self) -> bool {
+        self.transfers.values().any(|transfer| transfer.awaited > 0 || transfer.never_fits)
+    }
+
+    /// Whether it would still wait if no other transfer ran.
+    pub(crate) fn never_fits(&self) -> bool {
+        self.transfers.values().any(|transfer| transfer.never_fits)
+    }
 }
 
 impl ServerView {
+    /// How full its disk is.
+    pub(crate) fn fill(&self) -> Fill {
+        Fill::of_disk(self.capacity.saturating_sub(self.free), self.capacity, self.spare)
+    }
+
     /// Whether it is up and in normal use.
     pub fn takes_replicas(&self) -> bool {
         self.state == ServerState::Up && !self.is_draining && !self.is_maintained
@@ -152,6 +186,11 @@ impl ServerView {
             0
         });
         let hangs_for = topology.hangs_for(id, now);
+        let full = if has_reported(topology, id) {
+            topology.refuses_guests(id, now)
+        } else {
+            server.full && server.silent_since_ms == 0 && topology.is_starting(now)
+        };
 
         Self {
             zone: server.zone.clone(),
@@ -163,9 +202,10 @@ impl ServerView {
             up_for: topology.up_for(id, now),
             age: Duration::from_millis(now_ms.saturating_sub(server.registered_ms))
                 .max(topology.up_for(id, now)),
-            full: if has_reported(topology, id) { topology.is_full(id) } else { server.full },
+            full: full && !server.gone,
             capacity: topology.capacity(id),
             free: topology.free(id),
+            spare: topology.last_report(id).map_or(0, |report| report.spare),
             missed_by: topology.missed_by(id, now),
             is_draining: server.draining,
             is_maintained: server.maintained_until_ms > now_ms,
@@ -207,6 +247,12 @@ impl CopysetView {
                 .collect(),
             stopped: those(&|member| topology.has_stopped(id, member)),
             lagging: those(&|member| topology.may_lag(id, member)),
+            without_room: (copyset.replicas.iter())
+                .filter(|replica| topology.lacks_room(id, **replica, now))
+                .map(|replica| replica.chunkserver())
+                .collect(),
+            may_have_shrunk: copyset.term >= TERM_STEP
+                || copyset.replicas.iter().all(|replica| replica.number() < copyset.last_number),
             stalled_on: Vec::new(),
             is_new: !copyset.led,
             leader: topology.leader(id, now).map(|leader| leader.chunkserver),
@@ -218,6 +264,9 @@ impl CopysetView {
                 is_lost: change.add.iter().any(|replica| topology.is_absent(id, *replica)),
                 has_joined: change.add.iter().any(|replica| copyset.replicas.contains(replica)),
                 has_left: change.remove.iter().any(|replica| !copyset.replicas.contains(replica)),
+                transfers: (change.add.iter())
+                    .map(|replica| (replica.chunkserver(), topology.transfer(id, *replica, now)))
+                    .collect(),
             }),
             members,
         }
@@ -319,6 +368,12 @@ impl View {
             && !copyset.lagging.contains(&id)
             && !copyset.suspected.contains(&id)
             && self.server_is(id, |server| !server.is_maintained)
+    }
+
+    /// Whether the sound members other than `id` are a majority of a copyset.
+    pub(crate) fn can_spare(&self, copyset: &CopysetView, id: ChunkserverId) -> bool {
+        let others = copyset.members.iter().filter(|it| **it != id && self.is_sound(copyset, **it));
+        2 * others.count() > copyset.members.len()
     }
 
     /// Whether the majority of a copyset is lost. Waiting does not help it, so it must not hold up

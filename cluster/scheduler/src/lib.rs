@@ -5,15 +5,17 @@
 //! log, the network, clocks.
 //!
 //! In this order: `cancellation` ends changes, `rebuild` replaces lost and drained replicas,
-//! `replica_count` corrects the number, hosts and zones of members, `copyset_growth` adds copysets,
+//! `stale_replicas` those that have no room to catch up, `replica_count` corrects the number, hosts
+//! and zones of members, `copyset_growth` adds copysets,
 //! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. They read the
 //! [`cluster_view`], and order through `round`, which has the throttles and the safety rules.
 //! `projected_load` counts what each chunkserver holds, `failure_domains` keeps replicas apart.
 //! [`obstacle`] tells why a change has no place, [`removal_safety`] whether chunkservers can be
 //! spared. [`change_progress`] adds to the view what a leader remembers of earlier rounds.
 //!
-//! They run once for each pool, on a view of that pool alone. [`pool_space`] sums up its space, and
-//! [`trash_purge`] makes room in it.
+//! They run once for each pool, on a view of that pool alone. [`pool_space`] sums up its space,
+//! [`disk_space`] tells what holds a disk, [`pool_growth`] when the pool will be full, [`room`]
+//! what may still be taken, and [`trash_purge`] makes room in it.
 
 mod cancellation;
 pub mod change_progress;
@@ -21,9 +23,11 @@ pub mod cluster_view;
 pub mod completeness;
 mod copyset_growth;
 pub mod copyset_members;
+pub mod disk_space;
 mod failure_domains;
 pub mod leader_balance;
 pub mod obstacle;
+pub mod pool_growth;
 pub mod pool_space;
 pub mod portal_choice;
 mod projected_load;
@@ -31,6 +35,7 @@ mod rebuild;
 pub mod removal_safety;
 mod replica_balance;
 mod replica_count;
+pub mod room;
 pub mod roster;
 pub mod round;
 pub mod salvage_plan;
@@ -38,6 +43,7 @@ pub mod salvage_verdicts;
 pub mod segment_allocation;
 pub(crate) mod segment_copysets;
 pub mod settings;
+mod stale_replicas;
 pub mod topology;
 pub mod trash_purge;
 
@@ -153,6 +159,7 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
         .iter()
         .all(|copyset| view.is_whole(copyset) || view.is_beyond_repair(copyset));
     if view.is_managed {
+        stale_replicas::replace(&mut round);
         rebuild::drain(&mut round);
         replica_count::correct(&mut round);
         copyset_growth::grow(&mut round, random);

@@ -1,6 +1,7 @@
 //! The rules that forbid a change which is due, in words for an operator.
 
 use spline_metadata::record::Reason;
+use spline_types::space::BACKGROUND_PERCENT;
 
 /// Why a change can not be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -11,6 +12,8 @@ pub enum Rule {
     Hosts,
     /// None of those has room.
     Room,
+    /// None of those has room for work in the background.
+    BackgroundRoom,
     /// The members that take part would be no majority afterwards.
     Majority,
     /// The copyset's leader can only replace one replica by another.
@@ -31,7 +34,7 @@ impl Rule {
             Reason::Zone => "be spread over distinct hosts and zones",
             Reason::Balance => "be moved",
         };
-        let why = match self {
+        let why: &str = match self {
             Self::Zones => {
                 "each replica needs a zone of its own: start or add a chunkserver in a zone that \
                  the others do not use"
@@ -44,6 +47,10 @@ impl Rule {
                 "no chunkserver on a free host and in a free zone has room: add space, or delete \
                  volumes"
             }
+            Self::BackgroundRoom => &format!(
+                "no chunkserver on a free host and in a free zone has room below \
+                 {BACKGROUND_PERCENT} %: add space, or delete volumes"
+            ),
             Self::Majority => {
                 "no majority would be up and caught up: start the other chunkservers, or end their \
                  maintenance"

@@ -1,16 +1,22 @@
 //! How much space each pool has, and what takes it. Pure.
 //!
 //! Called for `spline df`, the gauges and the warnings. The work grows with the copysets and the
-//! trash, not with the volumes.
+//! trash. Only in a pool that is nearly full, the volumes of one disk are read too.
 
 use crate::copyset_members::{has_enough, usable_weight};
+use crate::disk_space::{Holders, replica_bytes, transfer_bytes};
 use crate::settings::Settings;
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::pools::Pool;
 use spline_types::ChunkserverId;
 use spline_types::ordered::{map_of, set_of};
+use spline_types::space::Fill;
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// From here on a pool gets a warning, while there is still time to order disks.
+pub const WARNING_PERCENT: u64 = 80;
 
 /// A pool at one moment. All bytes but the raw ones are those of one replica.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +35,9 @@ pub struct Space {
     pub raw: u64,
     /// What those that stay can hold, with each replica in a failure domain of its own.
     pub usable: u64,
-    /// What they have left, likewise.
+    /// The part of that which guests may take. The disks keep the rest spare.
+    pub limit: u64,
+    /// What guests may still take, likewise.
     pub available: u64,
     /// What its copysets hold.
     pub used: u64,
@@ -39,8 +47,26 @@ pub struct Space {
     pub trash: u64,
     /// The number of those.
     pub trash_volumes: usize,
+    /// What is on its way out: deleted volumes, which `used` has too, and what disks use beyond
+    /// their replicas and transfers.
+    pub garbage: u64,
+    /// What unfinished transfers have brought.
+    pub transfers: u64,
+    /// Its running disk with the least room, if the pool has reached [`WARNING_PERCENT`].
+    pub fullest: Option<FullestDisk>,
+    /// When it will be full. [`crate::pool_growth`] tells, so it is `None` at first.
+    pub full_in: Option<Duration>,
     /// All its disks and copysets have reported to this leader.
     pub is_complete: bool,
+}
+
+/// The disk of a pool that has the least room.
+#[derive(Clone, Debug)]
+pub struct FullestDisk {
+    /// Its chunkserver.
+    pub id: ChunkserverId,
+    /// What holds its space.
+    pub holders: Holders,
 }
 
 /// A disk that stays in its pool.
@@ -52,9 +78,15 @@ struct Disk<'a> {
 
 impl Space {
     /// All pools, `default` first.
-    pub fn of_all(state: &MetaState, topology: &Topology, settings: &Settings) -> Vec<Self> {
+    pub fn of_all(
+        state: &MetaState,
+        topology: &Topology,
+        settings: &Settings,
+        now: Instant,
+    ) -> Vec<Self> {
         let hosts = state.hosts_by_chunkserver();
-        let of = |pool: &Pool| (pool.id, Self::of_disks(pool, state, &hosts, topology, settings));
+        let of =
+            |pool: &Pool| (pool.id, Self::of_disks(pool, state, &hosts, topology, settings, now));
         let mut all = map_of(state.pools().iter().map(of));
 
         for (id, copyset) in state.copysets() {
@@ -63,6 +95,12 @@ impl Space {
             space.used = space.used.saturating_add(topology.bytes_of(id));
             space.snapshots = space.snapshots.saturating_add(topology.snapshot_bytes_of(id));
             space.is_complete &= copyset.chunks == 0 || topology.knows_usage(id);
+
+            let volumes = topology.volumes_in(id);
+            for deleted in state.deletions_in(id) {
+                let at = volumes.binary_search_by_key(&deleted, |(volume, _)| *volume);
+                space.garbage = space.garbage.saturating_add(at.map_or(0, |at| volumes[at].1));
+            }
         }
         for (volume, _) in state.trash() {
             let Some(space) = all.get_mut(&volume.attributes.pool) else { continue };
@@ -72,12 +110,19 @@ impl Space {
         all.into_values().collect()
     }
 
+    /// How much is taken of what guests may take.
+    pub fn percent(&self) -> u64 {
+        let taken = u128::from(self.limit.saturating_sub(self.available));
+        (taken * 100).checked_div(u128::from(self.limit)).unwrap_or(0) as u64
+    }
+
     fn of_disks(
         pool: &Pool,
         state: &MetaState,
         hosts: &BTreeMap<ChunkserverId, &str>,
         topology: &Topology,
         settings: &Settings,
+        now: Instant,
     ) -> Self {
         let own = state.chunkservers().filter(|it| !it.gone && state.pools().has(pool.id, it));
         let own = Vec::from_iter(own);
@@ -86,18 +131,47 @@ impl Space {
         let disks = staying.map(|it| Disk { id: it.id, zone: &it.zone, host: host(it.id) });
         let (disks, replicas) = (Vec::from_iter(disks), settings.replicas_of(pool));
 
-        let free = |id| if topology.is_full(id) { 0 } else { topology.free(id) };
-        Self {
+        let limit = |id| {
+            topology.last_report(id).map_or(0, |it| Fill::of_disk(0, it.capacity, it.spare).limit)
+        };
+        // The last report of a disk that is down says nothing of what was deleted since.
+        let room = |id| match topology.fill(id, now) {
+            Some(fill) => fill.room(),
+            None => limit(id).saturating_sub(replica_bytes(state, topology, id)),
+        };
+
+        let (mut garbage, mut transfers) = (0u64, 0u64);
+        for id in own.iter().map(|server| server.id) {
+            let Some(fill) = topology.fill(id, now) else { continue };
+            let arrived = transfer_bytes(topology, id);
+            let needed = replica_bytes(state, topology, id).saturating_add(arrived);
+            garbage = garbage.saturating_add(fill.used.saturating_sub(needed));
+            transfers = transfers.saturating_add(arrived);
+        }
+
+        let space = Self {
             pool: pool.clone(),
             replicas,
             chunkservers: own.len(),
             hosts: set_of(own.iter().map(|server| host(server.id))).len(),
             raw: own.iter().map(|it| topology.capacity(it.id)).fold(0, u64::saturating_add),
             usable: replicated(&disks, replicas as usize, |id| topology.capacity(id)),
-            available: replicated(&disks, replicas as usize, free),
+            limit: replicated(&disks, replicas as usize, limit),
+            available: replicated(&disks, replicas as usize, room),
+            garbage: garbage / u64::from(replicas.max(1)),
+            transfers: transfers / u64::from(replicas.max(1)),
             is_complete: own.iter().all(|server| topology.last_report(server.id).is_some()),
             ..Self::default()
+        };
+        if space.percent() < WARNING_PERCENT {
+            return space;
         }
+
+        let running = disks.iter().map(|disk| disk.id).filter(|id| topology.is_up(*id, now));
+        let fullest = running
+            .min_by_key(|id| room(*id))
+            .map(|id| FullestDisk { id, holders: Holders::of_disk(state, topology, id) });
+        Self { fullest, ..space }
     }
 }
 

@@ -1,6 +1,7 @@
 //! What each chunkserver holds when the changes under way have ended, and what it copies until
 //! then.
 
+use super::cluster_view::Moving;
 use super::{CopysetView, View};
 use spline_metadata::record::Reason;
 use spline_types::ChunkserverId;
@@ -15,14 +16,20 @@ pub(super) struct Load {
     pub(super) replicas: usize,
     /// Bytes of its replicas, and [`REPLICA_BYTES`] for each.
     pub(super) weight: u64,
-    /// Bytes of the copies that it takes. What has arrived counts twice, which only delays further
-    /// copies to a disk that is nearly full.
+    /// Bytes that have yet to arrive of the copies that it takes.
     pub(super) promised: u64,
     /// Copies that it takes.
     pub(super) takes: usize,
     /// Copies that it sends, as the leader.
     pub(super) gives: usize,
     pub(super) leads: usize,
+}
+
+impl Load {
+    /// Bytes of its replicas, when all have caught up.
+    pub(super) fn bytes(self) -> u64 {
+        self.weight.saturating_sub(self.replicas as u64 * REPLICA_BYTES)
+    }
 }
 
 /// The loads of all chunkservers.
@@ -38,7 +45,8 @@ impl Loads {
         let mut loads = Self::default();
         for copyset in &view.copysets {
             loads.hold(copyset, &copyset.members, 1);
-            if let Some(change) = &copyset.change {
+            // A copy that never fits takes nothing, and must not keep others from their turn.
+            if let Some(change) = copyset.change.as_ref().filter(|change| !change.never_fits()) {
                 loads.change(copyset, &change.add, change.remove, change.reason);
             }
             if let Some(leader) = view.transfers.get(&copyset.id).copied().or(copyset.leader) {
@@ -69,12 +77,15 @@ impl Loads {
             remove.or(copyset.members.first().copied().filter(|_| reason != Reason::Replicas));
         self.hold(copyset, &copyset.members, -1);
         self.hold(copyset, &copyset.after(add, remove), 1);
+
+        let begun = copyset.change.as_ref();
         for id in add {
+            let arrived = begun.and_then(|change| change.transfers.get(id)).map_or(0, |it| it.held);
             let load = self.at(*id);
             load.takes += 1;
-            load.promised = load.promised.saturating_add(copyset.bytes);
+            load.promised = load.promised.saturating_add(copyset.bytes.saturating_sub(arrived));
         }
-        if let Some(leader) = copyset.leader {
+        if let Some(leader) = copyset.leader.filter(|_| !begun.is_some_and(Moving::awaits_room)) {
             self.at(leader).gives += add.len();
         }
     }

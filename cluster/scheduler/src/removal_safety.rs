@@ -10,9 +10,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A drain must leave a twentieth of each disk free, for what guests write meanwhile.
-const RESERVE_PART: u64 = 20;
-
 /// Checks that all replicas of these chunkservers, and of those that are drained already, have a
 /// place on the others.
 ///
@@ -33,10 +30,7 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
                 || server.is_maintained
                 || server.silent_for < limits.rebuild_after
         })
-        .map(|(_, server)| {
-            let room = server.free.saturating_sub(server.capacity / RESERVE_PART);
-            (server, if server.full { 0 } else { room })
-        })
+        .map(|(_, server)| (server, if server.full { 0 } else { server.fill().background_room() }))
         .collect();
 
     let count = |domain: fn(&ServerView) -> &str| {

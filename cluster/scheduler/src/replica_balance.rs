@@ -9,6 +9,7 @@ use super::projected_load::REPLICA_BYTES;
 use super::round::{COPIES_MAX, OrderOutcome, Round, SETTLE};
 use spline_metadata::record::Reason;
 use spline_types::ChunkserverId;
+use spline_types::space::Fill;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -112,11 +113,21 @@ fn choose<'a>(
     let (view, host) = (round.view, &round.view.servers.get(&to)?.host);
     let is_there = |id: &ChunkserverId| view.server_is(*id, |server| server.host == *host);
     let needs_free_host = round.domains.by_host && !is_there(&from);
+    // To relieve a nearly full disk, a move may take more than other work in the background.
+    let giver = view.servers.get(&from)?.fill();
+    let has_room = |bytes: u64| {
+        if giver.is_nearly_full() {
+            round.has_room(to, bytes, Fill::transfer_room)
+        } else {
+            round.has_room(to, bytes, Fill::background_room)
+                && round.has_room(to, bytes.saturating_mul(2), Fill::room)
+        }
+    };
     let fits = |copyset: &&CopysetView| {
         helps(copyset.weight())
             && !copyset.members.contains(&to)
             && !(needs_free_host && copyset.members.iter().any(is_there))
-            && round.has_room(to, copyset.bytes.saturating_mul(2))
+            && has_room(copyset.bytes)
             && round
                 .idle_leader(copyset)
                 .is_some_and(|leader| round.loads.of(leader).gives < COPIES_MAX)

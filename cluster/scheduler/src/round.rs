@@ -8,6 +8,7 @@ use super::{CopysetView, Limits, Operator, View};
 use crate::topology::ServerState;
 use spline_metadata::record::Reason;
 use spline_types::ordered::set_of;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,7 +59,8 @@ impl<'a> Round<'a> {
             changes: view
                 .copysets
                 .iter()
-                .filter(|copyset| copyset.change.is_some() && !view.is_beyond_repair(copyset))
+                .filter(|copyset| copyset.change.as_ref().is_some_and(|it| !it.awaits_room()))
+                .filter(|copyset| !view.is_beyond_repair(copyset))
                 .count(),
             transfers: view.transfers.len(),
             taken: BTreeSet::new(),
@@ -84,10 +86,20 @@ impl<'a> Round<'a> {
         self.loads.of(id).weight.saturating_add(more) as f64 / capacity.max(1) as f64
     }
 
-    /// Whether `bytes` fit on a chunkserver, beside the copies that it takes.
-    pub(super) fn has_room(&self, id: ChunkserverId, bytes: u64) -> bool {
-        let needed = bytes.saturating_add(self.loads.of(id).promised);
-        self.view.servers.get(&id).is_some_and(|server| !server.full && server.free >= needed)
+    /// Whether `bytes` fit into a chunkserver's `room`: now, beside the copies that it takes, and
+    /// also when all its replicas have caught up.
+    pub(super) fn has_room(&self, id: ChunkserverId, bytes: u64, room: fn(Fill) -> u64) -> bool {
+        let load = self.loads.of(id);
+        self.view.server_is(id, |server| {
+            let fill = server.fill();
+            let used = fill.used.saturating_add(load.promised).max(load.bytes());
+            !server.full && room(Fill { used, ..fill }) >= bytes
+        })
+    }
+
+    /// Whether all replicas of a chunkserver fit on it once their old data is gone.
+    pub(super) fn holds_its_replicas(&self, id: ChunkserverId) -> bool {
+        self.view.server_is(id, |server| self.loads.of(id).bytes() <= server.fill().limit)
     }
 
     pub(super) fn forbid(&mut self, reason: Reason, rule: Rule) -> OrderOutcome {
@@ -156,8 +168,12 @@ impl<'a> Round<'a> {
             in_free_zones.filter(|(_, server)| !domains.shared(server, &others).host).peekable();
         apart.peek().ok_or(Rule::Hosts)?;
 
+        let is_rebuild =
+            reason == Reason::Repair || (reason == Reason::Replicas && copyset.may_have_shrunk);
+        let room: fn(Fill) -> u64 = if is_rebuild { Fill::room } else { Fill::background_room };
         let fits = |id: &ChunkserverId, copies| {
-            is_own(id) || self.has_room(*id, copyset.bytes.saturating_mul(copies))
+            (is_own(id) && self.holds_its_replicas(*id))
+                || self.has_room(*id, copyset.bytes.saturating_mul(copies), room)
         };
         let ranked =
             apart.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {
@@ -171,7 +187,7 @@ impl<'a> Round<'a> {
                 (rank, self.fill(*id, copyset.weight()), *id)
             });
         let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-        best.map(|(_, _, id)| id).ok_or(Rule::Room)
+        best.map(|(_, _, id)| id).ok_or(if is_rebuild { Rule::Room } else { Rule::BackgroundRoom })
     }
 
     /// Orders a change, if it is safe and the throttles allow it. If the leader's replica is to go,

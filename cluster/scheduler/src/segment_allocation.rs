@@ -74,13 +74,8 @@ impl Allocator {
 
         let uses = state.copyset_count().div_ceil(COPYSETS_PER_USE);
         let new = || {
-            Shortlist::new(
-                candidates(state, topology, settings, pool, now),
-                state,
-                disks,
-                uses,
-                now,
-            )
+            let candidates = candidates(state, topology, settings, pool, &disks, now);
+            Shortlist::new(candidates, state, disks, uses, now)
         };
         kept.entry(pool).or_insert_with(new).place(state, settings, pool)
     }
@@ -99,9 +94,28 @@ pub fn place_many(
     pool: PoolId,
     now: Instant,
 ) -> Result<Vec<Vec<CopysetId>>, Refusal> {
-    let candidates = candidates(state, topology, settings, pool, now);
-    let mut list = Shortlist::new(candidates, state, disks(state, topology, pool, now), count, now);
+    let disks = disks(state, topology, pool, now);
+    let candidates = candidates(state, topology, settings, pool, &disks, now);
+    let mut list = Shortlist::new(candidates, state, disks, count, now);
     (0..count).map(|_| list.place(state, settings, pool)).collect()
+}
+
+/// Places a segment although disks are full, for writes that may use their reserve. A segment takes
+/// no space by itself.
+///
+/// # Errors
+/// `Unavailable` if no copyset has a quorum.
+pub fn place_on_full_disks(
+    state: &MetaState,
+    topology: &Topology,
+    settings: &Settings,
+    pool: PoolId,
+    now: Instant,
+) -> Result<Vec<CopysetId>, Refusal> {
+    let mut disks = disks(state, topology, pool, now);
+    disks.values_mut().for_each(|disk| disk.is_full = false);
+    let candidates = candidates(state, topology, settings, pool, &disks, now);
+    Shortlist::new(candidates, state, disks, 1, now).place(state, settings, pool)
 }
 
 fn disks(state: &MetaState, topology: &Topology, pool: PoolId, now: Instant) -> Disks {
@@ -115,7 +129,8 @@ impl Disk {
         let is_awaited =
             report.is_none() && topology.is_starting(now) && !row.gone && row.silent_since_ms == 0;
         Self {
-            is_full: report.map_or(row.full, |report| report.full) && !row.gone,
+            is_full: (topology.refuses_guests(row.id, now) || (row.full && is_awaited))
+                && !row.gone,
             is_draining: row.draining || !is_in_pool,
             is_up: topology.can_store(row.id, now),
             is_awaited,
@@ -160,13 +175,16 @@ impl Shortlist {
             return Ok(segment.written(state.format_level()));
         }
 
-        Err(match state.copysets().filter(|(_, row)| row.pool == pool).count() {
+        let own = || state.copysets().filter(|(_, row)| row.pool == pool);
+        let is_full = |id: ChunkserverId| self.disks.get(&id).is_some_and(|disk| disk.is_full);
+        let has_full_member = own().flat_map(|(_, row)| row.servers()).any(is_full);
+        Err(match own().count() {
             0 => Refusal::unavailable(format!(
                 "the cluster has no copysets yet, start chunkservers in distinct zones: needed={}",
                 settings.chunkservers_needed()
             )),
             // Not `NoSpace`, which would reach guests as an error.
-            _ if !self.disks.values().any(|disk| disk.is_full) => Refusal::unavailable(format!(
+            _ if !has_full_member => Refusal::unavailable(format!(
                 "no copyset has a quorum, see spline cluster status: pool={}",
                 state.pools().get(pool).name
             )),
@@ -212,9 +230,10 @@ fn candidates(
     topology: &Topology,
     settings: &Settings,
     pool: PoolId,
+    disks: &Disks,
     now: Instant,
 ) -> Vec<Candidate> {
-    let (disks, shares) = (disks(state, topology, pool, now), shares(state, topology));
+    let shares = shares(state, topology);
     let judge = |(copyset, row): (CopysetId, &Copyset)| {
         let servers = || row.replicas.iter().map(|replica| replica.chunkserver());
         let members = || servers().filter_map(|id| disks.get(&id));
@@ -236,7 +255,10 @@ fn candidates(
         };
         let drains = members().any(|disk| disk.is_draining);
         let weight = servers().filter_map(|id| shares.get(&id).copied()).min().unwrap_or(1);
-        members().all(|disk| !disk.is_full).then_some((
+        let stops_guests = |id: ChunkserverId| {
+            disks.get(&id).is_some_and(|it| it.is_full) && !topology.awaits_snapshot(copyset, id)
+        };
+        (!servers().any(stops_guests)).then_some((
             serves,
             drains,
             Candidate { copyset, leader, weight, chunks: row.chunks },
@@ -354,6 +376,18 @@ mod tests {
         }
         assert_eq!(Lab::new([DRAINING, FULL]).chosen(), [1]);
         assert_eq!(Lab::new([FULL, FULL]).place(), Err(RefusalKind::NoSpace));
+    }
+
+    #[test]
+    fn a_disk_that_is_down_is_not_full() {
+        let mut lab = Lab::new(["", FULL]);
+        lab.first_reports(true);
+        assert_eq!(lab.place(), Err(RefusalKind::NoSpace));
+        let (settings, pool) = (Settings::default(), PoolId::DEFAULT);
+        place_on_full_disks(&lab.state, &lab.topology, &settings, pool, lab.now).expect("placed");
+
+        lab.now += Duration::from_secs(5);
+        assert_eq!(lab.place(), Err(RefusalKind::Unavailable), "guests wait, and get no error");
     }
 
     #[test]

@@ -122,6 +122,8 @@ impl World {
                 copyset.leader = self.view.transfers.remove(&copyset.id).or(copyset.leader);
                 if let Some(change) = copyset.change.take() {
                     copyset.members = copyset.after(&change.add, change.remove);
+                    copyset.without_room.retain(|id| Some(*id) != change.remove);
+                    copyset.lagging.retain(|id| Some(*id) != change.remove);
                 }
             }
         }
@@ -372,4 +374,29 @@ fn the_largest_cluster_is_planned_within_the_throttles() {
     assert!((16..=48).contains(&world.copies), "{}", world.copies);
     let mut changes = world.view.copysets.iter().filter_map(|copyset| copyset.change.as_ref());
     assert!(changes.any(|change| change.reason == Reason::Repair));
+}
+
+#[test]
+fn small_disks_that_are_nearly_full_become_whole_with_one_copy_for_each_replica() {
+    const MIB: u64 = 1 << 20;
+    let small = |server: &mut ServerView, used: u64| {
+        (server.capacity, server.spare, server.free) = (64 * MIB, 16 * MIB, 64 * MIB - used);
+    };
+    let bytes = 48 * MIB / 100 * 97 / 12;
+
+    for seed in 0..4 {
+        let mut world = World::new(3, 3, 12, 3, seed);
+        world.view.servers.values_mut().for_each(|server| small(server, 12 * bytes));
+        for copyset in &mut world.view.copysets {
+            (copyset.bytes, copyset.leader) = (bytes, Some(id(1)));
+            (copyset.without_room, copyset.lagging) = (vec![id(3)], vec![id(3)]);
+        }
+        assert_eq!(world.settle(), 12, "a disk returns");
+        assert!(world.view.copysets.iter().all(|copyset| copyset.without_room.is_empty()));
+
+        world.lose(3);
+        world.join(2, 1);
+        small(world.server(4), 0);
+        assert_eq!(world.settle(), 12, "it is replaced by an equal one");
+    }
 }

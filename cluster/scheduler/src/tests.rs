@@ -7,7 +7,10 @@ use crate::topology::ServerState::{Down, Gone, Up};
 use Reason::{Balance, Drain, Repair, Replicas, Zone};
 use rand::SeedableRng;
 use spline_types::PoolId;
+use std::collections::BTreeMap;
 use std::time::Instant;
+
+mod space;
 
 pub(super) const GIB: u64 = 1 << 30;
 const FIRST: CopysetId = CopysetId::new(1);
@@ -28,6 +31,7 @@ pub(super) fn server(zone: &str) -> ServerView {
         full: false,
         capacity: 100,
         free: 100,
+        spare: 0,
         missed_by: 0,
         is_draining: false,
         is_maintained: false,
@@ -50,6 +54,7 @@ pub(super) fn moving(add: u32, remove: u32, reason: Reason) -> Moving {
         is_lost: false,
         has_joined: false,
         has_left: false,
+        transfers: BTreeMap::new(),
     }
 }
 
@@ -209,7 +214,8 @@ fn a_newcomer_gets_only_copysets_that_fit_together() {
     assert_eq!(view.planned(), [change(2, &[4], 3, Repair), change(4, &[4], 3, Repair)]);
     view.copysets[1].change = Some(moving(4, 3, Repair));
     assert_eq!(view.planned(), [change(4, &[4], 3, Repair)]);
-    view.servers.insert(id(5), ServerView { free: 120, ..server("c") });
+    view.at(4).capacity = 1000;
+    view.servers.insert(id(5), ServerView { capacity: 120, free: 120, ..server("c") });
     view.copysets.truncate(1);
     view.copysets[0].bytes = 60;
     assert_eq!(view.planned(), [change(1, &[5], 3, Repair)], "room for a second copy comes first");

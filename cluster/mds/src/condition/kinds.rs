@@ -85,6 +85,7 @@ kinds! {
         "no worker has an address that only its own host reaches";
     BackupUnserved = "backup_unserved", Warning, "no restored volume lacks a worker any more";
     TaskFailed = "task_failed", Warning, "no failure of a task is left";
+    TaskWaitsForSpace = "task_waits_for_space", Warning, "no task waits for space";
     ScheduleFailed = "schedule_failed", Warning, "no schedule fails any more";
     ScheduleStale = "schedule_stale", Warning,
         "every schedule from before the restore of the metadata is set again";
@@ -106,6 +107,8 @@ kinds! {
     BadNetwork = "bad_network", Warning, "no chunkserver counts as badly reached";
     Relayed = "relayed", Warning, "all gateways reach their chunkservers directly";
     PoolNearlyFull = "pool_nearly_full", Warning, "no pool is nearly full";
+    PoolFillsUp = "pool_fills_up", Warning, "no pool is about to fill up";
+    NoRoom = "no_room", Warning, "no replica lacks room";
     TrashPurged = "trash_purged", Warning, "no trash has been purged early for a day";
     TenantFull = "tenant_full", Warning, "no tenant stores all that it may";
     TenantFound = "tenant_found", Warning, "all tenants have their settings";

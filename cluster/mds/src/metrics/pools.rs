@@ -7,6 +7,7 @@ use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
 use spline_types::lock::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The figures of one pool.
 #[derive(Clone, Debug)]
@@ -14,7 +15,9 @@ pub(crate) struct PoolLevels {
     /// Its name.
     pub name: String,
     /// Its bytes, by kind.
-    pub bytes: [(&'static str, u64); 7],
+    pub bytes: [(&'static str, u64); 10],
+    /// When it will be full, if it grows.
+    pub full_in: Option<Duration>,
 }
 
 declare_metrics! {
@@ -23,6 +26,8 @@ declare_metrics! {
     pub(crate) struct PoolMetrics {
         bytes: Family<[(&'static str, String); 2], Gauge>
             => "pool_bytes", "Space of each pool, by kind";
+        full_in: Family<[(&'static str, String); 1], Gauge>
+            => "pool_full_in_seconds", "Time until a pool that grows is full";
         /// The pools that `bytes` has.
         shown: Arc<Mutex<Vec<String>>>;
         trash: Gauge => "trash_volumes", "Volumes in the trash";
@@ -34,7 +39,7 @@ declare_metrics! {
 impl PoolMetrics {
     /// Shows the series before their first event.
     pub(super) fn start_at_zero(&self) {
-        for cause in ["operator", "time", "space", "snapshots"] {
+        for cause in ["operator", "time", "space", "snapshots", "tenant"] {
             self.purged(cause, 0);
         }
     }
@@ -51,10 +56,19 @@ impl PoolMetrics {
         let mut shown = self.shown.lock();
         if *shown != names {
             self.bytes.clear();
+            self.full_in.clear();
             *shown = names;
         }
 
-        for PoolLevels { name, bytes } in pools {
+        for PoolLevels { name, bytes, full_in } in pools {
+            let pool = [("pool", name.clone())];
+            if let Some(time) = full_in {
+                let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+                self.full_in.get_or_create(&pool).set(seconds);
+            } else {
+                self.full_in.remove(&pool);
+            }
+
             for (kind, bytes) in *bytes {
                 let labels = [("pool", name.clone()), ("kind", kind.to_owned())];
                 self.bytes.get_or_create(&labels).set(i64::try_from(bytes).unwrap_or(i64::MAX));

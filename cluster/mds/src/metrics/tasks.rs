@@ -21,6 +21,9 @@ declare_metrics! {
         pins: Gauge => "backup_pins", "Restored volumes that still need their backups";
         cleanups: Gauge
             => "backup_chores", "Pins and unfinished backups that are still to be removed";
+        waiting_for_space: Gauge => "tasks_waiting_for_space", "Tasks that wait for space";
+        given_up: Family<[(&'static str, &'static str); 1], Counter>
+            => "space_given_up", "Hidden snapshots and half rounds that gave way, by holder";
     }
 }
 
@@ -33,6 +36,14 @@ impl TaskMetrics {
         self.runs
             .get_or_create(&[("kind", kind), ("outcome", if is_done { "done" } else { "failed" })])
             .inc();
+    }
+
+    pub(crate) fn set_waiting_for_space(&self, count: usize) {
+        self.waiting_for_space.set(count as i64);
+    }
+
+    pub(crate) fn gave_up_snapshot(&self, holder: &'static str) {
+        self.given_up.get_or_create(&[("holder", holder)]).inc();
     }
 
     pub(crate) fn set(&self, state: &MetaState, workers: usize, now_ms: u64) {
@@ -66,5 +77,6 @@ impl TaskMetrics {
     /// Takes back what only the leader knows.
     pub(crate) fn clear(&self) {
         self.set(&MetaState::default(), 0, 0);
+        self.set_waiting_for_space(0);
     }
 }

@@ -474,7 +474,7 @@ impl Cluster {
         let orders = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let transfers = self.transfers_in_flight();
-            heartbeat_reply::orders(
+            let mut orders = heartbeat_reply::orders(
                 state,
                 &topology,
                 &transfers,
@@ -482,7 +482,10 @@ impl Cluster {
                 from.has,
                 &self.context.config,
                 now,
-            )
+            );
+            // No guest is refused for the hidden snapshots of a mirror, which are being given up.
+            orders.full_tenants.retain(|id| !self.context.mirrors().is_freeing(state, *id, now));
+            orders
         });
 
         let metrics = &self.context.metrics.heartbeats;

@@ -10,6 +10,7 @@
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
 //! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors.
+//! `space_warnings` warns of disks without room, and `space_phrases` tells what holds them.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
 pub(crate) mod condition_log;
@@ -26,6 +27,8 @@ mod pool_warnings;
 pub(crate) mod rebuild_estimate;
 mod security_warnings;
 mod server_warnings;
+mod space_phrases;
+mod space_warnings;
 mod stall_warnings;
 mod task_warnings;
 mod tenant_warnings;
@@ -39,6 +42,7 @@ use copyset_survey::Survey;
 use rebuild_estimate::Speeds;
 use spline_metadata::MetaState;
 use spline_scheduler::copyset_members::Site;
+use spline_scheduler::pool_growth::Growth;
 use spline_scheduler::topology::Topology;
 use spline_types::ChunkserverId;
 use spline_types::ordered::set_of;
@@ -90,6 +94,8 @@ impl Scene<'_> {
 pub(crate) struct Past {
     /// How fast copies get on.
     pub speeds: Speeds,
+    /// How fast pools fill up.
+    pub growth: Growth,
     /// Since when there are several builds.
     mixed_since: Option<Instant>,
 }
@@ -98,6 +104,7 @@ impl Past {
     /// Adds a look.
     pub(crate) fn note(&mut self, scene: &Scene, survey: &Survey) {
         self.speeds.note(&survey.left, scene.now);
+        self.growth.note(&survey.pools, scene.now);
         self.mixed_since = (server_warnings::builds(scene).len() > 1)
             .then(|| self.mixed_since.unwrap_or(scene.now));
     }
@@ -128,13 +135,16 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     stall_warnings::warn_of_waits(&mut condition, scene);
     stall_warnings::warn_of_refused(&mut condition, scene);
     copyset_warnings::warn_of_writes(&mut condition, scene, survey);
+    space_warnings::warn_of_full(&mut condition, scene, survey);
     loss_warnings::warn_of_lost_quorums(&mut condition, scene, survey);
     loss_warnings::warn_of_losses(&mut condition, scene);
     stall_warnings::warn_of_sick(&mut condition, scene);
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
+    space_warnings::warn_of_no_room(&mut condition, scene, survey);
     server_warnings::warn_of_absent(&mut condition, scene, survey);
+    space_warnings::warn_of_nearly_full(&mut condition, scene, survey);
     server_warnings::warn_of_disks(&mut condition, scene, survey);
-    pool_warnings::warn(&mut condition, scene, survey);
+    pool_warnings::warn(&mut condition, scene, survey, &past.growth);
     loss_warnings::warn_of_two_replicas(&mut condition, scene);
     copyset_warnings::warn_of_places(&mut condition, scene, survey);
     server_warnings::warn_of_foreign_callers(&mut condition, scene);

@@ -20,7 +20,7 @@ use spline_metadata::command::{Answer, Command};
 use spline_metadata::record::{Gateway, Segment, Volume};
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_metadata::snapshots::LayerLocation;
-use spline_scheduler::segment_allocation::Allocator;
+use spline_scheduler::segment_allocation::{Allocator, place_on_full_disks};
 use spline_types::{
     AssignmentId, CopysetId, Epoch, MoveId, MoveRecord, SegmentIndex, VolumeId, VolumeLimits,
     VolumeName,
@@ -477,13 +477,18 @@ impl Sessions {
             Some(_) => Ok(Vec::new()),
             None => {
                 let pool = state.owner(id).map(|it| it.attributes.pool).unwrap_or_default();
-                self.allocator.place(
-                    state,
-                    &self.context.topology(),
-                    &self.context.config.scheduling(),
-                    pool,
-                    now,
-                )
+                let (topology, settings) =
+                    (self.context.topology(), self.context.config.scheduling());
+                match self.allocator.place(state, &topology, &settings, pool, now) {
+                    // A file system must write before it can give space back.
+                    Err(refusal)
+                        if refusal.kind == RefusalKind::NoSpace
+                            && state.owner(id).is_some_and(|it| it.is_file_system()) =>
+                    {
+                        place_on_full_disks(state, &topology, &settings, pool, now)
+                    }
+                    placed => placed,
+                }
             }
         });
         let copysets = placed.await??;

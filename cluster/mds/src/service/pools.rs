@@ -108,7 +108,7 @@ fn quota(prefix: &str, Quota { max_bytes, max_volumes, promised }: Quota) -> pb:
 
 fn pool(space: Space) -> pb::Pool {
     let mut condition = Condition::default();
-    condition.warn_of_space(&space, unix_ms());
+    condition.warn_of_space(&space, space.full_in, unix_ms());
     // They may name other volumes.
     let warnings = condition.warnings.into_iter().filter(|_| !token::is_scoped());
 
@@ -130,6 +130,10 @@ fn pool(space: Space) -> pb::Pool {
         trash_volumes: space.trash_volumes as u32,
         complete: space.is_complete,
         encrypt: space.pool.encrypts,
+        garbage_bytes: space.garbage,
+        transfer_bytes: space.transfers,
+        spare_bytes: space.usable.saturating_sub(space.limit),
+        full_in_seconds: space.full_in.map(|time| time.as_secs()),
         warnings: warnings.map(super::cluster::warning).collect(),
     }
 }

@@ -5,6 +5,7 @@
 use super::follower_lag::FollowerLag;
 use super::{Heartbeat, ReplicaReport, Topology};
 use spline_types::LogPosition;
+use spline_types::space::TransferSpace;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId};
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,8 @@ pub struct HeldReplica {
     pub term: u64,
     /// The last entry that a crash would leave.
     pub durable: Option<LogPosition>,
+    /// The space of the transfer that it receives.
+    pub transfer: TransferSpace,
     applied: u64,
     pace: FollowerLag,
 }
@@ -78,6 +81,7 @@ impl Topology {
         for report in std::mem::take(&mut heartbeat.replicas) {
             let ReplicaReport { copyset, replica, stopped, lost, term, durable, applied, .. } =
                 report;
+            let transfer = report.transfer;
             if !lost && !stopped {
                 self.report_role(id, report, now);
             } else if self.leaders.get(&copyset).is_some_and(|leader| leader.is(replica)) {
@@ -106,7 +110,7 @@ impl Topology {
             }
             held.push((
                 copyset,
-                HeldReplica { replica, stopped, lost, term, durable, applied, pace },
+                HeldReplica { replica, stopped, lost, term, durable, transfer, applied, pace },
             ));
         }
 
@@ -192,6 +196,26 @@ impl Topology {
         self.leaders.get(&copyset).is_some_and(|leader| {
             leader.awaiting_snapshot.iter().any(|replica| replica.chunkserver() == id)
         })
+    }
+
+    /// The space of the transfer that a replica receives; none while its chunkserver is down.
+    pub fn transfer(&self, copyset: CopysetId, replica: ReplicaId, now: Instant) -> TransferSpace {
+        let held = self.running(copyset, replica);
+        held.filter(|_| self.is_up(replica.chunkserver(), now))
+            .map(|held| held.transfer)
+            .unwrap_or_default()
+    }
+
+    /// Whether a member needs a transfer that does not fit beside its old data.
+    pub fn lacks_room(&self, copyset: CopysetId, replica: ReplicaId, now: Instant) -> bool {
+        self.awaits_snapshot(copyset, replica.chunkserver())
+            && self.transfer(copyset, replica, now).never_fits
+    }
+
+    /// Whether a copyset refuses guests new space because of this member. One that awaits a
+    /// transfer takes no writes, so it refuses none.
+    pub fn stops_guests(&self, copyset: CopysetId, id: ChunkserverId, now: Instant) -> bool {
+        self.refuses_guests(id, now) && !self.awaits_snapshot(copyset, id)
     }
 
     /// A number that grows while new replicas of a copyset are being filled.

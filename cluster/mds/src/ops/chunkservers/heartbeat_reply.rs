@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::ops::address_book::{PeerAddress, book};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::SalvageOrder;
+use spline_metadata::record::{Change, Copyset, is_majority};
 use spline_scheduler::topology::Topology;
 use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, TenantId, VolumeId};
@@ -166,7 +167,7 @@ pub(crate) fn orders(
         }
         if let Some(change) = row.change() {
             is_changing |= !topology.is_copying(copyset);
-            orders.changes.push(MemberChange { copyset, add: change.add, remove: change.remove });
+            orders.changes.extend(next_step(copyset, row, change, topology, now));
         } else if let Some(to) = transfers.get(&copyset) {
             orders.transfers.push((copyset, *to));
         }
@@ -201,6 +202,41 @@ pub(crate) fn orders(
         assignments: unless_known(&mut orders.assignments, has.assignments),
     };
     orders
+}
+
+/// What a leader must do now for a change. A chunkserver holds only one replica of a copyset, so if
+/// the new one goes where the old one still is, that is first removed and then deleted.
+pub(crate) fn next_step(
+    copyset: CopysetId,
+    row: &Copyset,
+    change: Change,
+    topology: &Topology,
+    now: Instant,
+) -> Option<MemberChange> {
+    let Change { add, remove, .. } = change;
+    let is_in_place = |old: &ReplicaId| add.iter().any(|it| it.chunkserver() == old.chunkserver());
+    let Some(old) = remove.iter().copied().find(is_in_place) else {
+        return Some(MemberChange { copyset, add, remove });
+    };
+
+    // Until its chunkserver has reported, the old replica may be there or not.
+    topology.last_report(old.chunkserver())?;
+    let is_there = (topology.held(old.chunkserver()))
+        .any(|(of, held)| of == copyset && held.replica == old && !held.lost);
+    if !is_there {
+        return Some(MemberChange { copyset, add, remove });
+    }
+
+    let stays = |replica: &&ReplicaId| {
+        let id = replica.chunkserver();
+        **replica != old
+            && topology.can_store(id, now)
+            && topology.running(copyset, **replica).is_some()
+            && !topology.lags(copyset, id)
+    };
+    let can_leave = row.replicas.contains(&old)
+        && is_majority(row.replicas.iter().filter(stays).count(), row.replicas.len());
+    can_leave.then(|| MemberChange { copyset, add: Vec::new(), remove })
 }
 
 /// Returns the digest of a list, and empties the list if that is the known one. If another build

@@ -41,10 +41,13 @@ impl Cluster {
     /// `Unavailable`.
     pub(crate) async fn pools(&self) -> Result<Vec<Space>, Refusal> {
         let context = &self.context;
-        context
-            .meta_log
-            .read(|it| Space::of_all(it, &context.topology(), &context.config.scheduling()))
-            .await
+        let all = |state: &MetaState| {
+            let settings = context.config.scheduling();
+            let mut pools = Space::of_all(state, &context.topology(), &settings, Instant::now());
+            self.complete_pools(state, &mut pools, &self.watch.lock().past.growth);
+            pools
+        };
+        context.meta_log.read(all).await
     }
 
     /// Creates a pool of the disks of a class, unless it exists as asked.

@@ -26,6 +26,7 @@ use spline_metadata::record::Chunkserver;
 use spline_metadata::record::tenants::TenantRow;
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::cluster_view::server_state;
+use spline_scheduler::pool_growth::Growth;
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::topology::{Cause, Heartbeat, ServerState, Topology};
 use spline_types::Level;
@@ -38,7 +39,7 @@ const PAUSE_PER_COUNT: u32 = 100;
 #[derive(Default)]
 pub(super) struct Watch {
     warnings: LoggedWarnings,
-    past: Past,
+    pub(super) past: Past,
     next: Option<Instant>,
     /// The volumes by their health, and when they are counted again.
     volume_health: Vec<(&'static str, usize)>,
@@ -114,10 +115,11 @@ impl Cluster {
         let (mut levels, changes, volumes) = self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
             let scene = self.scene(state, &topology);
-            let survey = Survey::of(&scene);
+            let mut survey = Survey::of(&scene);
             let mut watch = self.watch.lock();
             watch.next = Some(now + PAUSE_PER_COPYSET * survey.copysets.len() as u32);
             watch.past.note(&scene, &survey);
+            self.complete_pools(state, &mut survey.pools, &watch.past.growth);
             let condition = self.condition(&scene, &survey, &watch.past);
             let changes = if topology.is_starting(now) {
                 Vec::new()
@@ -159,6 +161,24 @@ impl Cluster {
 
         changes.iter().for_each(Change::log);
         self.context.metrics.set(&levels);
+    }
+
+    /// Adds to each pool what the reports of its disks do not tell: when it will be full, and what
+    /// its file systems have deleted but not discarded yet.
+    pub(super) fn complete_pools(&self, state: &MetaState, pools: &mut [Space], growth: &Growth) {
+        for space in pools.iter_mut() {
+            space.full_in = growth.time_to_full(space);
+        }
+
+        let placements = self.context.file_placements();
+        for volume in state.file_systems() {
+            let status = placements.status(volume);
+            let usage = status.usage.filter(|_| status.server.is_some());
+            let space = pools.iter_mut().find(|space| space.pool.id == volume.attributes.pool);
+            if let Some((space, usage)) = space.zip(usage) {
+                space.garbage = space.garbage.saturating_add(usage.retired_bytes);
+            }
+        }
     }
 
     /// The volumes by their health. They are counted again only if that is due.
@@ -203,7 +223,10 @@ impl Cluster {
             host: host.to_owned(),
             state: state_of(&scene, row),
             demoted: topology.demotion(row.id, scene.now).map(|demotion| demotion.cause),
-            report: topology.last_report(row.id).cloned().unwrap_or_default(),
+            report: Heartbeat {
+                full: !row.gone && topology.refuses_guests(row.id, scene.now),
+                ..topology.last_report(row.id).cloned().unwrap_or_default()
+            },
             silent_for: scene.silent_for(row.id),
             share: survey.shares.get(&row.id).copied().unwrap_or_default(),
             drain: row.draining.then(|| left(Goal::Drain(row.id)).unwrap_or_default()),
@@ -281,8 +304,11 @@ fn pool_levels(space: &Space) -> PoolLevels {
         ("promised", space.pool.promised.bytes),
         ("snapshots", space.snapshots),
         ("trash", space.trash),
+        ("garbage", space.garbage),
+        ("transfers", space.transfers),
+        ("spare", space.usable.saturating_sub(space.limit)),
     ];
-    PoolLevels { name: space.pool.name.to_string(), bytes }
+    PoolLevels { name: space.pool.name.to_string(), bytes, full_in: space.full_in }
 }
 
 fn mirror_levels(context: &Context, state: &MetaState) -> Vec<MirrorLevels> {

@@ -2,10 +2,13 @@
 //! status are made.
 //!
 //! Called by [`crate::ops::chunkservers`]. Has no side effects, and makes no texts unless they are
-//! asked for.
+//! asked for. `shortage` finds the missing replicas that have no room.
+
+mod shortage;
 
 use super::Scene;
 use super::rebuild_estimate::Goal;
+use shortage::Shortage;
 use spline_metadata::record::{Copyset, is_majority};
 use spline_scheduler::cluster_view::server_state;
 use spline_scheduler::pool_space::Space;
@@ -33,6 +36,8 @@ pub(super) enum Trouble {
     Stopped,
     NoAddress,
     OutOfReach,
+    /// It awaits a snapshot that does not fit beside its old data.
+    NoRoom,
     AwaitsSnapshot,
     /// The only one with which a member still counts for the majority.
     Behind,
@@ -46,9 +51,7 @@ impl Trouble {
 
     fn text(self, member: ChunkserverId) -> String {
         match self {
-            Self::Lost => {
-                format!("chunkserver {member} has lost its replica, which is being rebuilt")
-            }
+            Self::Lost => format!("chunkserver {member} has lost its replica"),
             Self::Gone => format!("chunkserver {member} is gone"),
             Self::Down => format!("chunkserver {member} is down"),
             Self::Hangs => format!("the disk of chunkserver {member} hangs"),
@@ -59,6 +62,7 @@ impl Trouble {
             }
             Self::NoAddress => format!("chunkserver {member} has no address that others can reach"),
             Self::OutOfReach => format!("the others can not reach chunkserver {member}"),
+            Self::NoRoom => format!("chunkserver {member} has no room to catch up"),
             Self::AwaitsSnapshot => {
                 format!("chunkserver {member} gets a copy of what it has missed")
             }
@@ -187,10 +191,8 @@ fn trouble(
 ) -> Option<Trouble> {
     let Scene { state, topology, now, .. } = *scene;
     let Some(server) = state.chunkserver(member) else { return Some(Trouble::Gone) };
-    let is_lost = copyset
-        .replicas
-        .iter()
-        .any(|replica| replica.chunkserver() == member && topology.has_lost(id, *replica));
+    let own = || copyset.replicas.iter().copied().filter(|it| it.chunkserver() == member);
+    let is_lost = own().any(|replica| topology.has_lost(id, replica));
     Some(match server_state(server.gone, topology.is_up(member, now)) {
         _ if is_lost => Trouble::Lost,
         ServerState::Gone => Trouble::Gone,
@@ -202,6 +204,7 @@ fn trouble(
             Trouble::OutOfReach
         }
         ServerState::Up if !topology.lags(id, member) => return None,
+        ServerState::Up if own().any(|it| topology.lacks_room(id, it, now)) => Trouble::NoRoom,
         ServerState::Up if topology.awaits_snapshot(id, member) => Trouble::AwaitsSnapshot,
         ServerState::Up => Trouble::Behind,
     })
@@ -231,6 +234,8 @@ pub(crate) struct Survey {
     pub left: BTreeMap<Goal, u64>,
     /// Copysets whose members change.
     pub changing: usize,
+    /// The missing replicas that have no room. `left` does not count them.
+    pub(super) shortage: Shortage,
     /// A missing replica is being copied.
     pub(super) is_rebuilding: bool,
     /// Copysets with two members in one zone.
@@ -250,17 +255,22 @@ impl Survey {
     /// Looks at each copyset once.
     pub(crate) fn of(scene: &Scene) -> Self {
         let (mut survey, hosts) = (Self::default(), scene.state.hosts_by_chunkserver());
+        let mut copysets = Vec::new();
         for (id, copyset) in scene.state.copysets() {
             let health = Health::of(scene, id, copyset);
             survey.count_members(scene, &health, copyset);
             survey.count_hosts(&health, &hosts);
-            survey.count_copies(scene, &health, copyset);
-            survey.copysets.push(health);
+            copysets.push(health);
         }
-        Self {
-            pools: Space::of_all(scene.state, scene.topology, &scene.config.scheduling()),
-            ..survey
+
+        survey.shortage = Shortage::of(scene, &copysets, &hosts);
+        for (health, (_, copyset)) in copysets.iter().zip(scene.state.copysets()) {
+            survey.count_copies(scene, health, copyset);
         }
+
+        let settings = scene.config.scheduling();
+        let pools = Space::of_all(scene.state, scene.topology, &settings, scene.now);
+        Self { copysets, pools, ..survey }
     }
 
     /// How many copysets are so.
@@ -281,8 +291,9 @@ impl Survey {
         }
         for (member, trouble) in &health.troubles {
             self.troubled.entry(*trouble).or_default().insert(*member);
-            self.shares.entry(*member).or_default().lagging +=
-                u32::from(matches!(trouble, Trouble::AwaitsSnapshot | Trouble::Behind));
+            let lags =
+                matches!(trouble, Trouble::NoRoom | Trouble::AwaitsSnapshot | Trouble::Behind);
+            self.shares.entry(*member).or_default().lagging += u32::from(lags);
         }
         for newcomer in
             copyset.holders().skip(copyset.replicas.len()).map(|holder| holder.chunkserver())
@@ -342,7 +353,7 @@ impl Survey {
         }
 
         let is_due = |(id, trouble): &&(ChunkserverId, Trouble)| match trouble {
-            Trouble::Lost | Trouble::Gone | Trouble::AwaitsSnapshot => true,
+            Trouble::Lost | Trouble::Gone | Trouble::NoRoom | Trouble::AwaitsSnapshot => true,
             Trouble::Down | Trouble::Hangs
                 if scene.maintained_for(*id).is_zero()
                     && scene
@@ -359,7 +370,8 @@ impl Survey {
         let due =
             health.troubles.iter().filter(is_due).count() + health.wanted - health.members.len();
         // A leader without a quorum still reports as one.
-        if due > 0 && health.leader.is_some() && is_majority(health.living, health.members.len()) {
+        let is_served = health.leader.is_some() && is_majority(health.living, health.members.len());
+        if due > 0 && is_served && !self.shortage.copysets.contains(&health.id) {
             let has_begun = change.is_some()
                 || health.troubles.iter().any(|(_, trouble)| *trouble == Trouble::AwaitsSnapshot);
             self.is_rebuilding |= has_begun;

@@ -18,7 +18,7 @@ use spline_types::ordered::set_of;
 use spline_types::{ByteSize, ChunkserverId, Level, PoolId};
 use std::collections::BTreeSet;
 
-/// Warns about copysets in which writes wait or are refused.
+/// Warns about copysets in which writes wait.
 pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     let Scene { topology, now, .. } = *scene;
     let (waiting, total) = (survey.count(|health| health.waits), survey.copysets.len());
@@ -38,18 +38,6 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
             salvage_hint(survey)
         );
         condition.warn(Writes::Wait, Kind::Unavailable, text);
-    }
-
-    let full = set_of(survey.shares.keys().copied().filter(|id| topology.is_full(*id)));
-    if !full.is_empty() {
-        let count =
-            survey.count(|health| health.members.iter().any(|member| full.contains(member)));
-        let text = format!(
-            "writes that need new space are refused in {count} of {total} copysets, {} full: add \
-             space, or delete volumes",
-            are(&full)
-        );
-        condition.warn(Writes::Refused, Kind::Full, text);
     }
 }
 
@@ -130,6 +118,31 @@ fn outlook(scene: &Scene, survey: &Survey, speeds: &Speeds, short: usize) -> Str
     let is_planned = !down.is_empty() && down.iter().all(|id| !scene.maintained_for(*id).is_zero());
     let is_unknown = is_planned || scene.topology.is_starting(scene.now);
     let start = if down.is_empty() { "" } else { "start what is down, or " };
+    let lacking = if is_unknown { 0 } else { survey.shortage.copysets.len() };
+    if lacking == 0 {
+        return outlook_with_room(scene, survey, speeds, short, is_unknown, start);
+    }
+
+    let bytes = ByteSize(survey.shortage.bytes());
+    let remedy = format!("{start}free {bytes} or add a disk");
+    match short.saturating_sub(lacking) {
+        0 => format!("they have no room to be rebuilt, so {remedy}"),
+        others => format!(
+            "{lacking} have no room to be rebuilt, so {remedy}; the others: {}",
+            outlook_with_room(scene, survey, speeds, others, is_unknown, start)
+        ),
+    }
+}
+
+/// Likewise, for those of them that do not lack room.
+fn outlook_with_room(
+    scene: &Scene,
+    survey: &Survey,
+    speeds: &Speeds,
+    short: usize,
+    is_unknown: bool,
+    start: &str,
+) -> String {
     let pools = if is_unknown { Vec::new() } else { pools_without_place(scene, survey) };
     let disks = disks_for(scene.state, &pools);
 
@@ -177,6 +190,8 @@ fn rebuild_outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
         };
     };
     match speeds.time_for(Goal::Rebuild, bytes) {
+        // More was sent than the copysets hold, so the rest is unknown.
+        _ if bytes == 0 && survey.is_rebuilding => "being rebuilt".to_owned(),
         Some(time) => format!("being rebuilt, {} left, about {}", ByteSize(bytes), span(time)),
         None if survey.is_rebuilding => format!("being rebuilt, {} left", ByteSize(bytes)),
         None => {
@@ -197,7 +212,7 @@ fn has_mass_silence(scene: &Scene, down: &BTreeSet<ChunkserverId>) -> bool {
 fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
     let Scene { state, topology, now, .. } = *scene;
     let has_room = |server: &&Chunkserver| {
-        !(server.gone || server.draining || topology.is_full(server.id))
+        !(server.gone || server.draining || topology.refuses_guests(server.id, now))
             && topology.can_store(server.id, now)
     };
     let usable = Vec::from_iter(state.chunkservers().filter(has_room));
@@ -211,7 +226,10 @@ fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
                 && !health.members.contains(&server.id)
                 && staying.iter().all(|member| member.zone != server.zone)
         };
-        health.state == "degraded" && staying.len() < health.wanted && !usable.iter().any(fits)
+        health.state == "degraded"
+            && staying.len() < health.wanted
+            && !usable.iter().any(fits)
+            && !survey.shortage.copysets.contains(&health.id)
     });
     without_place.map(|health| health.pool).collect()
 }

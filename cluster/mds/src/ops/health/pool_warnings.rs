@@ -5,39 +5,44 @@
 use super::Scene;
 use super::copyset_survey::Survey;
 use super::phrases::{have, names, span};
+use super::space_phrases::{holds, remedy};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::pools::EarlyPurge;
-use spline_scheduler::pool_space::Space;
-use spline_scheduler::trash_purge::PURGE_PERCENT;
+use spline_scheduler::pool_growth::Growth;
+use spline_scheduler::pool_space::{Space, WARNING_PERCENT};
 use spline_types::ByteSize;
 use spline_types::ordered::set_of;
 use std::time::Duration;
 
-/// Above this, there is still time to order disks.
-const NEARLY_FULL_PERCENT: u64 = 80;
+/// A pool that will be full so soon gets a warning: the time to order disks.
+const FILLS_UP_WITHIN: Duration = Duration::from_hours(7 * 24);
 /// How long the status tells of an early purge: until somebody has come to work.
 const PURGE_SHOWN_FOR: Duration = Duration::from_hours(24);
 
 impl Condition {
     /// Warns about a pool that fills up, or has had to purge its trash.
-    pub(crate) fn warn_of_space(&mut self, space: &Space, now_ms: u64) {
-        let Space { pool, usable, available, trash, .. } = space;
-        let percent = (u128::from(usable.saturating_sub(*available)) * 100)
-            .checked_div(u128::from(*usable))
-            .unwrap_or(0);
-        if space.is_complete && percent >= NEARLY_FULL_PERCENT.into() {
-            let remedy = match trash {
-                0 => "add disks, or delete volumes or snapshots".to_owned(),
-                _ => format!(
-                    "add disks, or purge its trash ({}), which happens unasked at {PURGE_PERCENT} \
-                     % of a disk",
-                    ByteSize(*trash)
-                ),
-            };
-            let (name, left) = (&pool.name, ByteSize(*available));
-            let text = format!("pool {name} is {percent} % full, {left} are left: {remedy}");
+    pub(crate) fn warn_of_space(&mut self, space: &Space, full_in: Option<Duration>, now_ms: u64) {
+        let pool = &space.pool;
+        let (name, percent, left) = (&pool.name, space.percent(), ByteSize(space.available));
+        let forecast = full_in.filter(|_| space.available > 0).map_or_else(String::new, |time| {
+            format!(", which last {} at the rate of the last day", span(time))
+        });
+
+        if space.is_complete && percent >= WARNING_PERCENT {
+            let advice = space.fullest.as_ref().map_or_else(
+                || "start its chunkservers".to_owned(),
+                |it| format!("{}; {}", remedy(&it.holders, "add disks"), holds(it.id, &it.holders)),
+            );
+            let text =
+                format!("pool {name} is {percent} % full, {left} are left{forecast}: {advice}");
             self.warn_about(Kind::PoolNearlyFull, name.to_string(), text);
+        } else if full_in.is_some_and(|time| time < FILLS_UP_WITHIN) {
+            let text = format!(
+                "pool {name} has {left} left{forecast}: add disks, or find the writer with spline \
+                 top --sort bandwidth"
+            );
+            self.warn_about(Kind::PoolFillsUp, name.to_string(), text);
         }
 
         if let Some(EarlyPurge { name, at_ms }) = &pool.purged
@@ -56,8 +61,10 @@ impl Condition {
 }
 
 /// Adds all warnings about pools.
-pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
-    survey.pools.iter().for_each(|space| condition.warn_of_space(space, scene.now_ms));
+pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey, growth: &Growth) {
+    for space in &survey.pools {
+        condition.warn_of_space(space, growth.time_to_full(space), scene.now_ms);
+    }
 
     let state = scene.state;
     let idle = state.chunkservers().filter(|it| !it.gone && state.pools().of(it).is_none());

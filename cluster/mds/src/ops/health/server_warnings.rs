@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 /// How long builds may differ, or the cluster's level be older than the build, before a warning
 /// appears. Upgrades take time.
 const UPGRADE_TIME: Duration = Duration::from_hours(7 * 24);
-/// Above this, a disk has little room for the replicas of one that is lost.
-const NEARLY_FULL_PERCENT: u128 = 85;
 
 /// The chunkservers with replicas, except lost ones.
 fn members<'a>(scene: &Scene<'a>, survey: &Survey) -> impl Iterator<Item = &'a Chunkserver> {
@@ -101,25 +99,9 @@ fn silence(scene: &Scene, server: &Chunkserver) -> String {
     )
 }
 
-/// Warns about disks that fill up, and about what their checks have found and could not put right.
+/// Warns about what the checks of disks have found and could not put right.
 pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     let ids = || members(scene, survey).map(|server| server.id);
-    let fills = |id: &ChunkserverId| {
-        scene.topology.last_report(*id).is_some_and(|disk| {
-            !disk.full
-                && u128::from(disk.used) * 100 > u128::from(disk.capacity) * NEARLY_FULL_PERCENT
-        })
-    };
-    let filling = set_of(ids().filter(fills));
-    if !filling.is_empty() {
-        let text = format!(
-            "{} more than {NEARLY_FULL_PERCENT} % full: add disks to the same zone, or delete \
-             volumes",
-            are(&filling)
-        );
-        condition.warn_about(Kind::NearlyFull, names(&filling), text);
-    }
-
     let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
         ids().filter(|id| count(scene.topology.unsound(*id)) > 0).collect()
     };

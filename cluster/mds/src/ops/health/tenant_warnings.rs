@@ -1,24 +1,34 @@
 //! Warnings about tenants that are full, or that a restore has left incomplete.
 
 use super::phrases::LINES_MAX;
+use super::space_phrases::remedy;
 use crate::condition::Condition;
 use crate::condition::Kind;
 use spline_metadata::MetaState;
 use spline_metadata::record::tenants::Provenance;
+use spline_scheduler::disk_space::{Holders, largest};
 use spline_scheduler::topology::Topology;
-use spline_types::ByteSize;
+use spline_types::{ByteSize, TenantId};
 
 impl Condition {
     /// Adds the warnings of tenants.
     pub(crate) fn warn_of_tenants(&mut self, state: &MetaState, topology: &Topology) {
         for row in state.tenants().iter().filter(|it| topology.is_tenant_full(it)).take(LINES_MAX) {
             let name = row.tenant.name;
-            let text = format!(
-                "tenant {name} stores {}, which is all that it may, so its guests get no more space: \
-                 have it delete snapshots and purge its trash, or run spline tenant set {name} \
-                 --stored SIZE",
-                ByteSize(topology.bytes_of_tenant(row.tenant.id))
+            let holders = holders(state, topology, row.tenant.id);
+            let mut text = format!(
+                "tenant {name} stores {}, which is all that it may, so its guests get no more \
+                 space: {}",
+                ByteSize(topology.bytes_of_tenant(row.tenant.id)),
+                remedy(&holders, &format!("run spline tenant set {name} --stored SIZE"))
             );
+            if holders.trash > 0 {
+                text += &format!("; its trash holds {}", ByteSize(holders.trash));
+            }
+            if holders.garbage > 0 {
+                let bytes = ByteSize(holders.garbage);
+                text += &format!("; {bytes} belong to no volume: run spline tenant gc {name}");
+            }
             self.warn_about(Kind::TenantFull, name.to_string(), text);
         }
 
@@ -50,5 +60,20 @@ impl Condition {
             );
             self.warn_about(Kind::FalseNumbers, volume.name.to_string(), text);
         }
+    }
+}
+
+/// What a tenant could free. Copysets do not tell what the snapshots of one volume hold.
+fn holders(state: &MetaState, topology: &Topology, tenant: TenantId) -> Holders {
+    let stored = || state.volumes_of(tenant).map(|it| (it.id, topology.bytes_of_volume(it.id)));
+    let trash = state.trash().map(|(volume, _)| volume.id).filter(|id| id.tenant() == tenant);
+    let owned: u64 = state.ids_of(tenant).map(|id| topology.bytes_of_volume(id)).sum();
+    Holders {
+        trash: trash.map(|id| topology.bytes_of_volume(id)).sum(),
+        garbage: topology.bytes_of_tenant(tenant).saturating_sub(owned),
+        has_listed_snapshots: stored()
+            .any(|(id, bytes)| bytes > 0 && state.snapshots().listed_of(id).next().is_some()),
+        largest: largest(state, stored()),
+        ..Holders::default()
     }
 }

@@ -9,6 +9,8 @@ use spline_scheduler::topology::{
 use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
+mod space;
+
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The wall clock at the start.
 const START_MS: u64 = 1_000_000_000;
@@ -243,9 +245,12 @@ fn a_full_member_refuses_what_needs_new_space() {
     lab.hear_all(&[1], later);
     assert_eq!(
         lab.told(later),
-        (Writes::Wait, vec!["unavailable", "full", "last_replica", "down", "down"]),
-        "the worst counts"
+        (Writes::Wait, vec!["unavailable", "last_replica", "down", "down"]),
+        "a disk that is down is not full"
     );
+    lab.hear(1, full(), later);
+    let (writes, kinds) = lab.told(later);
+    assert!(writes == Writes::Wait && kinds.contains(&"full"), "the worst counts");
 }
 
 #[test]
