@@ -2,7 +2,10 @@
 //! static variable carries anything from one to the next.
 
 use crate::coverage;
-use crate::plan::{FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED};
+use crate::plan::{
+    FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_SMALL_DISK_SEED, FIRST_TENANT_SEED,
+    FIRST_TIER_SEED,
+};
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,8 +13,8 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
-/// Of so many seeds of a mixed campaign, one has a file system, another a tier too, and a third
-/// tenants. No plan depends on this factor.
+/// Of so many seeds of a mixed campaign, one is from each range that has a subject of its own.
+/// No plan depends on this factor.
 const MIXED_SEEDS: u64 = 7;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
@@ -47,6 +50,7 @@ impl Campaign {
             1 if self.mixes => FIRST_TIER_SEED + seed,
             2 if self.mixes => FIRST_TENANT_SEED + seed,
             3 if self.mixes => FIRST_MIRROR_SEED + seed,
+            4 if self.mixes => FIRST_SMALL_DISK_SEED + seed,
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -73,6 +77,9 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
+        if self.seeds.start >= FIRST_SMALL_DISK_SEED {
+            return coverage::required_of_small_disks().collect();
+        }
         if self.seeds.start >= FIRST_MIRROR_SEED {
             return coverage::required_of_mirrors().collect();
         }
@@ -83,6 +90,7 @@ impl Campaign {
         let mut all = BTreeSet::from_iter(
             coverage::required_of_tenants()
                 .chain(coverage::required_of_mirrors())
+                .chain(coverage::required_of_small_disks())
                 .filter(|_| self.mixes),
         );
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {

@@ -5,6 +5,7 @@ use crate::coverage::{self, Metrics};
 use crate::kernel::clock::Clock;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId, ProcessId};
+use crate::ledger::Ledger;
 use crate::merge_audit::MergeAudit;
 use crate::operator::Step;
 use crate::plan::{Plan, any, chance, draw, one_of, up_to};
@@ -104,6 +105,7 @@ pub(crate) struct Cluster {
     pub(crate) level: Cell<u32>,
     /// Since when there are no more faults.
     pub(crate) calm_since: Cell<Option<Duration>>,
+    pub(crate) ledger: Ledger,
 }
 
 /// Runs a future as the main task of the calling process.
@@ -290,7 +292,8 @@ impl Cluster {
             |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
         let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
         let level = Cell::new(plan.level);
-        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since: Cell::new(None) });
+        let (calm_since, ledger) = Default::default();
+        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since, ledger });
 
         for node in
             cluster.nodes.iter().filter(|it| !matches!(it.role, Role::Gateway | Role::Mount))
@@ -402,12 +405,11 @@ impl Cluster {
             }
             Role::FileServer => {
                 let (mds, listen) = (self.mds_addresses(), Some(node.address()));
-                let config = spline_fileserver::Config {
-                    mds,
-                    listen,
-                    fence_every: FENCE_EVERY,
-                    ..Default::default()
-                };
+                let mut config = spline_fileserver::Config { mds, listen, ..Default::default() };
+                // Frequent fences would keep garbage from filling small disks.
+                if self.plan.small_disks.is_none() {
+                    config.fence_every = FENCE_EVERY;
+                }
                 let server = FileServer::start(config, &mut registry).await?;
                 node.keep(registry);
                 node.stop.notified().await;

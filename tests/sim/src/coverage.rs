@@ -2,6 +2,7 @@
 
 use crate::faults::Fault;
 use crate::operator::Step;
+use crate::plan::Scenario;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use spline_types::lock::Mutex;
@@ -151,6 +152,50 @@ const OF_TENANTS: &[&str] = &[
     "volume.public_clone",
 ];
 
+/// As [`PATHS`], of refusals and waits for space.
+const SPACE_PATHS: &[(&str, &str)] = &[
+    (
+        "path.guest_refused_by_disk",
+        "spline_chunkserver_space_refusals_total{priority=\"guest\",cause=\"disk\"",
+    ),
+    (
+        "path.guest_refused_by_member",
+        "spline_chunkserver_space_refusals_total{priority=\"guest\",cause=\"member\"",
+    ),
+    (
+        "path.guest_refused_by_tenant",
+        "spline_chunkserver_space_refusals_total{priority=\"guest\",cause=\"tenant\"",
+    ),
+    ("path.background_refused", "spline_chunkserver_space_refusals_total{priority=\"background\""),
+    ("path.task_paused", "spline_worker_attempts_total{kind=\"flatten\",outcome=\"no_space\""),
+    ("path.transfer_wait", "spline_chunkserver_transfer_waits_total"),
+    ("path.mirror_gave_up", "spline_mds_space_given_up_total{holder=\"primary\""),
+    ("path.file_change_refused", "spline_fileserver_pool_full_refusals_total"),
+    ("path.reserve_write", "spline_fileserver_reserve_writes_total"),
+];
+
+/// As [`OWN`], in runs with small disks.
+const OF_SMALL_DISKS: &[&str] = &[
+    "check.AutomaticFlatten",
+    "check.Flatten",
+    "check.Restore",
+    "check.caught_up",
+    "check.deleted_volume",
+    "check.discard_when_full",
+    "check.filler",
+    "check.full_neighbour",
+    "check.mirror_after_outage",
+    "check.rm_when_full",
+    "path.replica_transfer",
+    "path.upload",
+    "refusal.DefaultPool",
+    "refusal.Flatten",
+    "refusal.Restore",
+    "refusal.SecondPool",
+    "refusal.Tenant",
+    "refusal.program",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -198,6 +243,12 @@ pub(crate) fn required_of_tenants() -> impl Iterator<Item = String> {
     OF_TENANTS.iter().map(ToString::to_string)
 }
 
+/// What seeds with small disks must reach.
+pub(crate) fn required_of_small_disks() -> impl Iterator<Item = String> {
+    let others = OF_SMALL_DISKS.iter().chain(SPACE_PATHS.iter().map(|(name, _)| name));
+    Scenario::ALL.into_iter().map(Scenario::counter).chain(others.map(ToString::to_string))
+}
+
 /// All counts, as `name=count`.
 pub(crate) fn report() -> String {
     let counts = COUNTS.lock();
@@ -219,6 +270,7 @@ impl Metrics {
             .iter()
             .chain(FILE_SYSTEM_PATHS)
             .chain(TIER_PATHS)
+            .chain(SPACE_PATHS)
             .for_each(|(name, series)| add(name, metrics.sum(series)));
         metrics
     }

@@ -6,7 +6,8 @@
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
 //! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
-//! guests, and some have tenants, one of which is an `intruder`.
+//! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks, a
+//! `ledger` counts what users own.
 
 mod allocator;
 mod campaign;
@@ -20,6 +21,7 @@ mod history;
 mod interposition;
 mod intruder;
 mod kernel;
+mod ledger;
 mod merge_audit;
 mod operator;
 mod plan;
@@ -48,8 +50,9 @@ struct Flags {
     #[arg(long)]
     verbose: bool,
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
-    /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, and those from
-    /// 17179869184 on two sites [default: a random one, and all kinds]
+    /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, those from
+    /// 17179869184 on two sites, and those from 21474836480 on small disks [default: a random one,
+    /// and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

@@ -10,6 +10,7 @@ mod servers;
 mod shared_files;
 pub(crate) mod sites;
 mod snapshots;
+mod space;
 mod tenants;
 mod tier;
 mod tiered_files;
@@ -181,6 +182,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     if calls.cluster.plan.has_tier_history {
         return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
     }
+    if calls.cluster.plan.mounts > 0 && calls.cluster.plan.small_disks.is_some() {
+        return use_small_file_system(&calls, &servers, begin_faults).await;
+    }
     if calls.cluster.plan.mounts > 0 {
         return LocalSet::new().run_until(use_file_system(&calls, &servers, begin_faults)).await;
     }
@@ -189,9 +193,14 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
         false => None,
     };
     volumes.create().await;
-    begin_faults();
 
     let plan = &calls.cluster.plan;
+    let scenario = async {
+        match plan.small_disks {
+            Some(_) => space::run(&calls, &servers, begin_faults).await,
+            None => begin_faults(),
+        }
+    };
     let work_on_volumes = repeat(&calls.cluster, &plan.volume_steps, async |step| {
         volumes.replace_lost_guests();
         if let Some(tenants) = &tenants {
@@ -241,7 +250,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             _ => servers.raise_level().await,
         }
     });
-    futures_util::future::join(work_on_volumes, work_on_servers(&calls, &servers)).await;
+    futures_util::future::join3(scenario, work_on_volumes, work_on_servers(&calls, &servers)).await;
 
     trace::event("final checks");
     if let Some(tenants) = &tenants {
@@ -293,6 +302,14 @@ async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: imp
     trace::event("final checks");
     servers.wait_until_healthy().await;
     files.check().await;
+    calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+}
+
+async fn use_small_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl FnOnce()) {
+    space::run(calls, servers, begin_faults).await;
+
+    trace::event("final checks");
+    servers.wait_until_healthy().await;
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
 }
 

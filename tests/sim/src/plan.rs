@@ -3,6 +3,10 @@
 //! Each kind of fault and step is left out of many runs, so that the others come often enough to
 //! meet.
 
+mod small_disks;
+
+pub(crate) use small_disks::{Scenario, SmallDisks};
+
 use crate::faults::Fault;
 use crate::kernel;
 use crate::operator::Step;
@@ -19,6 +23,8 @@ pub(crate) const FIRST_TIER_SEED: u64 = 2 << 32;
 pub(crate) const FIRST_TENANT_SEED: u64 = 3 << 32;
 /// From this one on, seeds have two clusters and a mirror.
 pub(crate) const FIRST_MIRROR_SEED: u64 = 4 << 32;
+/// From this one on, seeds have small disks, or a tenant with a small limit.
+pub(crate) const FIRST_SMALL_DISK_SEED: u64 = 5 << 32;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -164,6 +170,8 @@ pub(crate) struct Plan {
     pub(crate) has_tenants: bool,
     /// There are two such clusters, with a mirror between them.
     pub(crate) has_sites: bool,
+    /// Space is short, and a scenario runs beside the faults.
+    pub(crate) small_disks: Option<SmallDisks>,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -233,12 +241,14 @@ impl Plan {
             has_tier_history: false,
             has_tenants: false,
             has_sites: false,
+            small_disks: None,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_SMALL_DISK_SEED => plan.with_small_disks(seed),
             _ if seed >= FIRST_MIRROR_SEED => plan.with_sites(),
             _ if seed >= FIRST_TENANT_SEED => plan.with_tenants(),
             _ if seed >= FIRST_TIER_SEED => plan.with_file_system().with_tier(),

@@ -44,7 +44,9 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let (watched, seen) = (Rc::clone(&cluster), Rc::clone(&progress));
         direct(move || watch(&watched, &seen));
 
-        let second = cluster.plan.has_sites.then(|| Cluster::start(cluster.plan.clone(), "b-"));
+        // Only the first site has small disks.
+        let roomy = Plan { capacity: "0", ..cluster.plan.clone() };
+        let second = roomy.has_sites.then(|| Cluster::start(roomy, "b-"));
         let all = Vec::from_iter([Rc::clone(&cluster)].into_iter().chain(second));
         let disturbed = all.clone();
         let begin_faults =
@@ -104,6 +106,7 @@ fn disturb(cluster: &Rc<Cluster>) {
 
 /// Ends the run if a guest or the operator waits for too long.
 fn watch(cluster: &Cluster, progress: &Progress) {
+    let space = || cluster.plan.small_disks.map_or_else(String::new, |_| cluster.ledger.describe());
     loop {
         kernel::sleep(Duration::from_secs(1));
         let (now, calm_since) = (kernel::now(), cluster.calm_since.get());
@@ -116,7 +119,7 @@ fn watch(cluster: &Cluster, progress: &Progress) {
             {
                 trace::violation(
                     "liveness",
-                    format!("{} waits since {start:.3?} for {request}", guest.name),
+                    format!("{} waits since {start:.3?} for {request}{}", guest.name, space()),
                 );
             }
         }
@@ -125,7 +128,7 @@ fn watch(cluster: &Cluster, progress: &Progress) {
         if now > calm_since.unwrap_or(cluster.plan.duration) + END_LIMIT {
             trace::violation(
                 "liveness",
-                format!("the operator waits to {:?}", progress.waits.borrow()),
+                format!("the operator waits to {:?}{}", progress.waits.borrow(), space()),
             );
         }
     }

@@ -15,6 +15,8 @@ pub(crate) const VOLUME_BYTES: u64 = 2 << 30;
 /// a chunk, or two after [`halve`].
 pub(crate) const REGION_SECTORS: usize = 512;
 const REGIONS: usize = 3;
+/// The most slots that they take in a volume, or in a snapshot.
+pub(crate) const SLOTS: u64 = 4 * REGIONS as u64;
 /// Sectors are numbered through all regions.
 pub(crate) const SECTORS: usize = REGIONS * REGION_SECTORS;
 

@@ -175,6 +175,80 @@ fn a_mirror_keeps_its_point_through_a_split_brain() {
     reach_with(17_179_869_185..17_179_869_189, &["check.point", "check.split_snapshot"]);
 }
 
+/// The last digit of a seed selects the scenario, and an odd digit before it limits a tenant.
+mod small_disks {
+    use super::*;
+
+    const FIRST: u64 = 5 << 32;
+    /// Seeds that differ by this have the same scenario and the same kind of limit.
+    const PERIOD: usize = 20;
+    const SPARE_SEEDS: usize = 8;
+
+    fn reach_in(scenario: u64, counters: &[&str]) {
+        reach_with((FIRST + scenario..).step_by(PERIOD).take(SPARE_SEEDS), counters);
+    }
+
+    #[test]
+    fn a_disk_that_returns_catches_up_and_no_guest_is_refused() {
+        reach_in(0, &["scenario.ReturningDisk", "path.replica_transfer", "check.caught_up"]);
+    }
+
+    #[test]
+    fn a_dead_disk_does_not_stay_full() {
+        reach_in(1, &["scenario.DeadDisk", "refusal.DefaultPool", "check.deleted_volume"]);
+    }
+
+    #[test]
+    fn a_new_disk_is_no_larger_than_its_peers() {
+        reach_in(2, &["scenario.ReplacedDisk", "check.caught_up"]);
+    }
+
+    #[test]
+    fn a_flatten_that_does_not_fit_leaves_room_for_guests() {
+        reach_in(3, &["scenario.Flatten"]);
+    }
+
+    #[test]
+    fn a_restore_that_does_not_fit_is_refused() {
+        reach_in(4, &["scenario.Restore", "refusal.Restore"]);
+    }
+
+    #[test]
+    fn a_full_pool_affects_no_other() {
+        reach_in(5, &["refusal.SecondPool", "check.full_neighbour"]);
+    }
+
+    #[test]
+    fn a_full_tenant_affects_no_other_and_may_discard() {
+        reach_in(15, &["refusal.Tenant", "check.full_neighbour", "check.discard_when_full"]);
+    }
+
+    #[test]
+    fn the_garbage_of_a_file_system_does_not_fill_its_pool() {
+        reach_in(6, &["scenario.FileGarbage"]);
+    }
+
+    #[test]
+    fn files_are_removed_on_a_full_pool() {
+        reach_in(7, &["refusal.program", "check.rm_when_full"]);
+    }
+
+    #[test]
+    fn files_of_a_full_tenant_are_removed() {
+        reach_in(17, &["refusal.program", "refusal.Tenant", "check.rm_when_full"]);
+    }
+
+    #[test]
+    fn a_mirror_without_its_line_does_not_fill_a_tenant() {
+        reach_in(18, &["scenario.MirrorOutage", "path.mirror_gave_up"]);
+    }
+
+    #[test]
+    fn a_nearly_full_primary_catches_up() {
+        reach_in(9, &["scenario.NearlyFullPrimary"]);
+    }
+}
+
 mod soak {
     use super::*;
 

@@ -92,8 +92,16 @@ impl LargeFiles {
     }
 
     pub(super) async fn add(&self, program: &Program) -> Result<Rc<LargeFile>, Errno> {
+        self.add_with_parts(program, draw(1..=2)).await
+    }
+
+    pub(super) async fn add_with_parts(
+        &self,
+        program: &Program,
+        parts: u64,
+    ) -> Result<Rc<LargeFile>, Errno> {
         self.created.update(|count| count + 1);
-        let (number, parts) = (self.created.get(), draw(1..=2));
+        let number = self.created.get();
         let new = Rc::new(LargeFile { number, parts, is_deleted: Cell::new(false) });
 
         let file = program.create(&new.link()).await?;

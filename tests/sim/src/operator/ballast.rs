@@ -10,13 +10,30 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use prometheus_client::registry::Registry;
 use spline_chunkserver::store::slab::SLOT_BYTES;
 use spline_gateway::{Engine, OpenOptions};
-use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId};
+use spline_types::{BlockOp, BlockRequest, ByteRange, Fault, RequestId, VolumeName};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Twice what the small cluster holds.
 const SLOTS: u64 = 1536;
 const BLOCK: &[u8] = &[1; 4096];
 const DEPTH: usize = 8;
+
+/// A volume that is served on the simulation's own host, which no fault ends.
+pub(super) struct OpenVolume {
+    pub(super) engine: Arc<dyn Engine>,
+    _gateway: spline_gateway::Cluster,
+}
+
+impl OpenVolume {
+    pub(super) async fn new(calls: &Calls, name: &VolumeName, gateway_id: &str) -> Self {
+        let gateway = gateway(&calls.cluster, gateway_id, &mut Registry::default());
+        let open = async || gateway.open(name, OpenOptions::default()).await;
+        let engine = calls.persist(&format!("open {name}"), open).await;
+        engine.serve();
+        Self { engine, _gateway: gateway }
+    }
+}
 
 /// Writes a new volume until that is refused, and deletes it after a while. Then there must be
 /// space again.
@@ -43,13 +60,9 @@ pub(super) async fn write_again(calls: &Calls, volumes: &Volumes) {
 
 async fn with_volume(calls: &Calls, volumes: &Volumes, work: impl AsyncFnOnce(&dyn Engine)) {
     let name = volumes.create_empty("ballast", false).await;
-    let gateway = gateway(&calls.cluster, &name.to_string(), &mut Registry::default());
-    let open = async || gateway.open(&name, OpenOptions::default()).await;
-    let engine = calls.persist(&format!("open {name}"), open).await;
-    engine.serve();
-
-    work(&*engine).await;
-    engine.close().await;
+    let open = OpenVolume::new(calls, &name, name.as_str()).await;
+    work(&*open.engine).await;
+    open.engine.close().await;
     calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
 }
 

@@ -15,8 +15,16 @@ use spline_types::{PoolName, VolumeName};
 /// More volumes than any quota allows are created at once.
 const RIVALS: u64 = 4;
 
-fn second_pool() -> PoolName {
-    "second".parse().expect("a valid name")
+pub(super) const SECOND_POOL: &str = "second";
+
+pub(super) fn second_pool() -> PoolName {
+    SECOND_POOL.parse().expect("a valid name")
+}
+
+pub(super) async fn create_second(calls: &Calls) {
+    let (name, class) = (second_pool(), SECOND_CLASS.parse().expect("a valid class"));
+    let create = async || calls.mds.create_pool(&name, &class, None).await;
+    calls.persist("create a pool", create).await;
 }
 
 /// Makes a pool of half of the disks, which the replicas of `default` then have to leave; or
@@ -24,9 +32,7 @@ fn second_pool() -> PoolName {
 pub(super) async fn create_or_remove(calls: &Calls) -> bool {
     let (mds, name) = (&calls.mds, second_pool());
     if !calls.has_second_pool.get() {
-        let class = SECOND_CLASS.parse().expect("a valid class");
-        let create = async || mds.create_pool(&name, &class, None).await;
-        calls.persist("create a pool", create).await;
+        create_second(calls).await;
         calls.has_second_pool.set(true);
         return true;
     }

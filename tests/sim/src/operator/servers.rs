@@ -1,10 +1,10 @@
 //! The steps on servers, and the final checks of the whole cluster.
 
 use super::calls::Calls;
-use crate::cluster::{DATA_DIR, Role};
+use crate::cluster::{DATA_DIR, Node, Role};
 use crate::plan::{any, chance, one_of, up_to};
 use crate::{coverage, kernel, trace};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use spline_admin::Error;
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::disks::DiskAction;
@@ -31,6 +31,19 @@ pub(super) struct Servers {
     lost: RefCell<Vec<u32>>,
     /// Held while the metadata or a disk is lost.
     disaster: Mutex<()>,
+}
+
+/// A chunkserver that is kept from running.
+pub(super) struct Outage {
+    node: Rc<Node>,
+    pub(super) id: u32,
+}
+
+impl Outage {
+    pub(super) fn end(self) {
+        trace::event(format_args!("END of the outage of {}", self.node.name));
+        self.node.release();
+    }
 }
 
 impl Servers {
@@ -132,21 +145,51 @@ impl Servers {
     pub(super) async fn lose_disk(&self) -> bool {
         let _alone = self.disaster.lock().await;
         let Ok(status) = self.healthy().await else { return false };
-        // Damage may cost the victim a replica at any time, so no other may be lost.
-        let cluster = &self.calls.cluster;
-        let victim = cluster.with_role(Role::Chunkserver).find(|node| cluster.is_victim(node));
-        let node = victim.expect("there is one");
-        let mut there =
-            status.chunkservers.iter().filter(|it| it.address == node.address().to_string());
-        let Some(id) = there.find(|it| !self.lost.borrow().contains(&it.id)).map(|it| it.id) else {
-            return false;
-        };
+        let node = self.victim();
+        let Some(id) = self.id_of(node, &status) else { return false };
 
         trace::event(format_args!("FAULT {} loses the disk of chunkserver {id}", node.name));
         node.kill();
         kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
         self.give_up(id).await;
         true
+    }
+
+    /// Damage may cost the victim a replica at any time, so no other may be lost.
+    fn victim(&self) -> &Rc<Node> {
+        let cluster = &self.calls.cluster;
+        let victim = cluster.with_role(Role::Chunkserver).find(|node| cluster.is_victim(node));
+        victim.expect("there is one")
+    }
+
+    fn id_of(&self, node: &Node, status: &ClusterStatus) -> Option<u32> {
+        let mut there =
+            status.chunkservers.iter().filter(|it| it.address == node.address().to_string());
+        there.find(|it| !self.lost.borrow().contains(&it.id)).map(|it| it.id)
+    }
+
+    /// Takes a disk away, as soon as no other is missed.
+    pub(super) async fn stop_victim(&self) -> Outage {
+        let node = self.victim();
+        let find = async || self.id_of(node, &self.healthy().await?).context("it is not listed");
+        let id = self.calls.persist("see a healthy cluster", find).await;
+
+        trace::event(format_args!("FAULT {} is away with chunkserver {id}", node.name));
+        node.hold();
+        node.kill();
+        Outage { node: Rc::clone(node), id }
+    }
+
+    /// Ends an outage with an empty disk.
+    pub(super) async fn replace(&self, outage: Outage) {
+        let id = outage.id;
+        kernel::with(|kernel| kernel.disk(outage.node.host).wipe(DATA_DIR));
+        outage.end();
+
+        let is_given_up = self.lost.borrow().contains(&id);
+        if !is_given_up {
+            self.give_up(id).await;
+        }
     }
 
     pub(super) async fn give_up(&self, id: u32) {

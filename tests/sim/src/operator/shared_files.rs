@@ -56,15 +56,15 @@ pub(super) async fn unmount(calls: &Calls, mount: &Mount) {
     calls.until(&format!("end {}", mount.host), || mount.has_ended.get()).await;
 }
 
-async fn create_clone(calls: &Calls, source: &VolumeName) -> VolumeName {
-    let (clone, plain) = (calls.new_name("clone"), Attributes::default());
+pub(super) async fn create_clone(calls: &Calls, source: &VolumeName, prefix: &str) -> VolumeName {
+    let (clone, plain) = (calls.new_name(prefix), Attributes::default());
     let create = async || calls.mds.create_clone(source, &clone, None, &plain).await;
     calls.persist(&format!("clone {source} as {clone}"), create).await;
     clone
 }
 
-pub(super) async fn create_file_system(calls: &Calls) -> VolumeName {
-    let (name, encrypt) = (calls.new_name("shared"), calls.cluster.plan.encrypts);
+pub(super) async fn create_file_system(calls: &Calls, prefix: &str) -> VolumeName {
+    let (name, encrypt) = (calls.new_name(prefix), calls.cluster.plan.encrypts);
     let spec = VolumeSpec {
         kind: Some(VolumeKind::FileSystem),
         attributes: Attributes { encrypt, ..Attributes::default() },
@@ -83,8 +83,8 @@ pub(super) async fn evict(calls: &Calls, locator: &Locator, mount: &Mount) -> bo
     calls.persist(&format!("evict {}", mount.host), evict).await > 0
 }
 
-pub(super) async fn cut(calls: &Calls, file_system: &VolumeName) -> VolumeName {
-    let name = calls.new_name(&format!("{file_system}@snapshot"));
+pub(super) async fn cut(calls: &Calls, volume: &VolumeName) -> VolumeName {
+    let name = calls.new_name(&format!("{volume}@snapshot"));
     let cut = async || calls.mds.cut(std::slice::from_ref(&name), false, &[]).await;
     calls.persist(&format!("cut {name}"), cut).await;
     name
@@ -104,14 +104,14 @@ pub(super) async fn run_checker(calls: &Calls, name: &VolumeName) {
 
 impl SharedFiles {
     pub(super) async fn create(calls: &Rc<Calls>) -> Self {
-        let mut name = create_file_system(calls).await;
+        let mut name = create_file_system(calls, "shared").await;
         let mut large_files = LargeFiles::default();
         if chance(0.3) {
             let node = any(calls.cluster.with_role(Role::Mount)).expect("there are several");
             let of_parent = mount(calls, node, &find(calls, &name).await);
             large_files = Workload::fill_parent(&of_parent).await;
             unmount(calls, &of_parent).await;
-            name = create_clone(calls, &name).await;
+            name = create_clone(calls, &name, "clone").await;
             coverage::add("file_system.clone", 1);
         }
 
@@ -216,7 +216,8 @@ impl SharedFiles {
         let (snapshots, has_tier) = (self.snapshots.take(), calls.cluster.plan.has_tier());
         for Snapshot { name, expected } in &snapshots {
             run_checker(calls, name).await;
-            let mounted = if has_tier { name.clone() } else { create_clone(calls, name).await };
+            let mounted =
+                if has_tier { name.clone() } else { create_clone(calls, name, "clone").await };
             let mount = mount(calls, node, &find(calls, &mounted).await);
             workload.check(&mount, expected).await;
             unmount(calls, &mount).await;

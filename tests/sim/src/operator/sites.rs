@@ -4,6 +4,7 @@
 //! The guest makes one write after the other, so the volumes have a sequence of states. Each point
 //! must be one of them.
 
+mod small_disks;
 mod volumes;
 
 use super::Progress;
@@ -90,6 +91,9 @@ pub(crate) async fn run(
         [Site::connect(clusters[0], &progress).await, Site::connect(clusters[1], &progress).await];
     let operator = Operator { sites, primary: Cell::new(0), model: Model::default() };
     operator.set_up().await;
+    if clusters[0].plan.small_disks.is_some() {
+        return small_disks::run(&operator, clusters, begin_faults).await;
+    }
     begin_faults();
 
     let is_calm = || clusters.iter().all(|cluster| cluster.calm_since.get().is_some());
@@ -115,17 +119,22 @@ pub(crate) async fn run(
     operator.check_idle().await;
 }
 
-async fn fail_line([a, b]: [&Rc<Cluster>; 2]) {
-    let ways =
-        a.with_role(Role::Worker).flat_map(|a| b.with_role(Role::Worker).map(|b| (a.host, b.host)));
+async fn fail_line(clusters: [&Rc<Cluster>; 2]) {
     let (forth, back) = one_of(&[(true, true), (true, false), (false, true)]);
-    let ways = ways.flat_map(|(a, b)| [forth.then_some((a, b)), back.then_some((b, a))]);
-
-    trace::event(format_args!("FAULT the line fails: forth={forth} back={back}"));
-    let heal = faults::cut(ways.flatten().collect());
+    let heal = cut_line(clusters, forth, back);
     tokio::time::sleep(up_to(one_of(&LINE_TIMES))).await;
     heal();
     coverage::add("fault.line", 1);
+}
+
+/// Returns what heals it.
+fn cut_line([a, b]: [&Rc<Cluster>; 2], forth: bool, back: bool) -> impl FnOnce() {
+    let ways =
+        a.with_role(Role::Worker).flat_map(|a| b.with_role(Role::Worker).map(|b| (a.host, b.host)));
+    let ways = ways.flat_map(|(a, b)| [forth.then_some((a, b)), back.then_some((b, a))]);
+
+    trace::event(format_args!("FAULT the line fails: forth={forth} back={back}"));
+    faults::cut(ways.flatten().collect())
 }
 
 impl Site {
@@ -139,13 +148,17 @@ impl Site {
         Self { access: Access::new(&calls), calls, servers }
     }
 
-    async fn mirror(&self) -> anyhow::Result<Mirror> {
-        self.calls.mds.mirrors().await?.pop().context("no mirror")
+    async fn mirror(&self, name: &str) -> anyhow::Result<Mirror> {
+        self.calls.mds.mirrors().await?.into_iter().find(|it| it.name == name).context("no mirror")
     }
 
     async fn until(&self, what: &str, holds: impl Fn(&Mirror) -> bool) -> Mirror {
+        self.until_of(MIRROR, what, holds).await
+    }
+
+    async fn until_of(&self, name: &str, what: &str, holds: impl Fn(&Mirror) -> bool) -> Mirror {
         let look = async || {
-            let mirror = self.mirror().await?;
+            let mirror = self.mirror(name).await?;
             ensure!(
                 holds(&mirror),
                 "role={} state={} {}",
@@ -207,7 +220,7 @@ impl Operator {
             Step::Force => self.force().await,
             Step::RollBack => self.roll_back().await,
             Step::Grow => self.grow().await,
-            Step::Verify => self.verify().await,
+            Step::Verify => self.verify(MIRROR).await,
             Step::RestorePrimary => self.restore(self.primary()).await,
             Step::RestoreStandby => self.restore(self.standby()).await,
         }
@@ -235,7 +248,7 @@ impl Operator {
     async fn catch_up(&self) {
         let present = self.model.present();
         let has_all = async || {
-            let mirror = self.standby().mirror().await?;
+            let mirror = self.standby().mirror(MIRROR).await?;
             let is_new = mirror.point_age_ms.is_some_and(|age| age < 2 * EVERY.as_millis() as u64);
             ensure!(
                 is_new && mirror.state == MirrorState::Mirroring,
@@ -353,10 +366,10 @@ impl Operator {
         calls.persist("grow a volume", grow).await;
     }
 
-    async fn verify(&self) {
+    async fn verify(&self, name: &str) {
         let site = self.primary();
-        site.calls.persist("verify", async || site.calls.mds.verify_mirror(MIRROR).await).await;
-        let mirror = site.until("end the verification", |it| !it.verifying).await;
+        site.calls.persist("verify", async || site.calls.mds.verify_mirror(name).await).await;
+        let mirror = site.until_of(name, "end the verification", |it| !it.verifying).await;
         if mirror.differing_bytes > 0 {
             trace::violation("point_is_a_cut", format!("{} bytes differ", mirror.differing_bytes));
         }
@@ -383,7 +396,7 @@ impl Operator {
         let is_idle = async || {
             let before = newest().await?;
             tokio::time::sleep(2 * EVERY).await;
-            let age = self.standby().mirror().await?.point_age_ms;
+            let age = self.standby().mirror(MIRROR).await?.point_age_ms;
             ensure!(
                 newest().await? == before && age < Some(2 * EVERY.as_millis() as u64),
                 "age={age:?}"

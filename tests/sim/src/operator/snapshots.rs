@@ -7,6 +7,7 @@ use super::calls::Calls;
 use super::tenants;
 use super::volumes::Volumes;
 use crate::history::{Kind, Moment, Operation};
+use crate::ledger::Account;
 use crate::plan::{any, chance};
 use crate::sectors::{self, Value};
 use crate::volume::{Volume, now};
@@ -58,6 +59,9 @@ impl Snapshots {
         let name_of =
             |volume: &Rc<Volume>| format!("{}@{tag}", volume.name).parse().expect("a valid name");
         let (names, start): (Vec<VolumeName>, _) = (cut.iter().map(name_of).collect(), now());
+        for name in &names {
+            self.calls.cluster.ledger.add(Account::DefaultPool, name, sectors::SLOTS);
+        }
         let what =
             format!("cut {}", names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" "));
         let attempt = async || {

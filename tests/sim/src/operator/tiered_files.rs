@@ -44,7 +44,7 @@ async fn mount_anywhere(calls: &Calls, name: &VolumeName) -> Rc<Mount> {
 
 impl TieredFiles {
     pub(super) async fn create(calls: &Rc<Calls>) -> Self {
-        let name = create_file_system(calls).await;
+        let name = create_file_system(calls, "shared").await;
         let (contents, snapshots) = Default::default();
         let mut files = Self { calls: Rc::clone(calls), name, contents, mount: None, snapshots };
         files.edit().await;

@@ -1,5 +1,6 @@
 //! The two volumes of the mirror: their model, and the guest that writes and reads them at a site.
 
+use crate::ledger::{self, Account};
 use crate::operator::calls::Calls;
 use crate::plan::{chance, draw, up_to};
 use crate::{coverage, kernel, trace};
@@ -7,7 +8,7 @@ use anyhow::{Context, Result};
 use prometheus_client::registry::Registry;
 use spline_client::{ClientConfig, ClusterClient, VolumeWriter};
 use spline_types::volume_spec::{Attributes, VolumeSpec};
-use spline_types::{ByteRange, ByteSize, VolumeName};
+use spline_types::{ByteRange, ByteSize, Fault, VolumeName};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -19,6 +20,8 @@ const BLOCK_BYTES: u64 = 4096;
 /// The guest uses so many blocks at the start of each of two chunks.
 const REGION_BLOCKS: usize = 16;
 const REGIONS: [u64; 2] = [0, 16 << 20];
+/// The most that both volumes take.
+pub(super) const SLOTS: u64 = (NAMES.len() * REGIONS.len()) as u64;
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 const DISCARDED_SHARE: f64 = 0.1;
 
@@ -150,6 +153,10 @@ impl Access {
                 0 => writers[volume].discard(range(offset, BLOCK_BYTES)).await,
                 _ => writers[volume].write(offset, block(stamp).into()).await,
             };
+            let cluster = &self.calls.cluster;
+            if matches!(done, Err(Fault::NoSpace)) && cluster.plan.small_disks.is_some() {
+                ledger::judge_refusal(cluster, Account::DefaultPool, NAMES[volume]);
+            }
             if let Err(fault) = done {
                 trace::violation("availability", format!("a guest's write has failed: {fault}"));
             }

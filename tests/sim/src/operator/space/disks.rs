@@ -1,0 +1,105 @@
+//! The scenarios in which a small disk returns, dies or is replaced, and the check of `catches_up`.
+
+use super::Space;
+use super::neighbours::FullVolume;
+use crate::coverage;
+use crate::ledger::share;
+use crate::operator::servers::Servers;
+use crate::plan::{chance, up_to};
+use anyhow::ensure;
+use spline_admin::states::ServerState;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How large a replica may be, in percent of its smallest peer.
+const SIZE_PERCENT_MAX: u64 = 110;
+/// A disk counts as down after 5 s.
+const AWAY_MAX: Duration = Duration::from_secs(8);
+/// A guest takes so many new slots while a disk catches up, with this pause.
+const NEW_SLOTS: u64 = 8;
+const PAUSE: Duration = Duration::from_millis(500);
+/// Each round writes another block of half of these parts, and makes a snapshot.
+const PARTS_WITH_HOLES: u64 = 32;
+const ROUNDS: u64 = 16;
+/// The fill before those rounds.
+const PERCENT_BEFORE_ROUNDS: u64 = 45;
+/// The fill with which a dead disk is replaced.
+const PERCENT_AFTER_DEATH: u64 = 50;
+
+/// A disk is away while all data is overwritten. Its old data and the new do not both fit.
+pub(super) async fn let_return(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
+    let filler = space.fill_to(space.plan.percent_at_return).await;
+    let outage = servers.stop_victim().await;
+    begin_faults();
+
+    filler.write(0..filler.end(), 0).await;
+    sleep(up_to(AWAY_MAX)).await;
+    outage.end();
+
+    for _ in 0..NEW_SLOTS {
+        sleep(PAUSE).await;
+        filler.grow(1).await;
+    }
+    see_caught_up(space, servers).await;
+    filler.close().await;
+}
+
+/// The last report of a dead disk says that it is full. The others are emptied, and take new data.
+pub(super) async fn let_die(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
+    let full = FullVolume::prepare(space).await;
+    begin_faults();
+    full.filler.take_all_space().await;
+
+    let outage = space.within_limit("catches_up", "stop a disk", servers.stop_victim()).await;
+    if chance(0.5) {
+        servers.give_up(outage.id).await;
+    }
+    full.empty(space).await;
+
+    let filler = space.fill_to(0).await;
+    filler.write_until_accepted(0..share(PERCENT_AFTER_DEATH)).await;
+    servers.replace(outage).await;
+    see_caught_up(space, servers).await;
+    filler.close().await;
+}
+
+/// Nothing is overwritten, so the snapshots share all slots. They must do so on a new disk too.
+pub(super) async fn replace(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
+    let ballast = space.fill_to(PERCENT_BEFORE_ROUNDS).await;
+    let (filler, half) = (space.fill_to(0).await, PARTS_WITH_HOLES / 2);
+    filler.grow(PARTS_WITH_HOLES).await;
+    for round in 1..ROUNDS {
+        filler.cut().await;
+        let first = round % 2 * half;
+        filler.write(first..first + half, round.div_ceil(2)).await;
+        // Merges join the slots meanwhile.
+        sleep(PAUSE).await;
+    }
+
+    let outage = servers.stop_victim().await;
+    begin_faults();
+    servers.replace(outage).await;
+    see_caught_up(space, servers).await;
+    ballast.close().await;
+    filler.close().await;
+}
+
+/// Waits until all replicas are whole, and about equal in size. Each disk has all copysets.
+async fn see_caught_up(space: &Space, servers: &Servers) {
+    let has_caught_up = async || {
+        let mut disks = servers.healthy().await?.chunkservers;
+        disks.retain(|disk| disk.state == ServerState::Up && disk.copysets > 0);
+        let used = Vec::from_iter(disks.iter().map(|disk| disk.used_bytes));
+        let least = used.iter().copied().min().unwrap_or(0);
+
+        let is_even = used.iter().all(|bytes| 100 * bytes <= SIZE_PERCENT_MAX * least);
+        let are_all_up = used.len() == space.calls.cluster.plan.chunkservers;
+        ensure!(is_even && are_all_up, "the disks that are up use {used:?} bytes");
+        Ok(())
+    };
+
+    space.until_calm().await;
+    let caught_up = space.calls.persist("see whole replicas of one size", has_caught_up);
+    space.within_limit("catches_up", "catch up", caught_up).await;
+    coverage::add("check.caught_up", 1);
+}

@@ -1,0 +1,145 @@
+//! The plans of runs with small disks: one of the other plans, made short, with one scenario.
+
+use super::{Plan, chance, draw, mixture, one_of};
+use crate::faults::Fault;
+use crate::ledger::SMALL_CAPACITY;
+use crate::operator::Step;
+use spline_types::Level;
+use std::time::Duration;
+
+/// What happens to the space, beside the faults.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scenario {
+    /// A disk is away while all data is overwritten.
+    ReturningDisk,
+    /// A disk dies while all are full.
+    DeadDisk,
+    /// A disk is replaced after small writes into holes between snapshots.
+    ReplacedDisk,
+    /// A flatten, asked or automatic, does not fit at first.
+    Flatten,
+    /// Nor does the restore of a backup.
+    Restore,
+    /// A pool or a tenant is full, beside another.
+    FullNeighbour,
+    /// Files are overwritten and replaced more often than their old data fits.
+    FileGarbage,
+    /// The pool or the tenant of a file system is full.
+    FullFileSystem,
+    /// A mirrored volume is overwritten while the line is down.
+    MirrorOutage,
+    /// The rounds of a nearly full primary fail for a moment.
+    NearlyFullPrimary,
+}
+
+impl Scenario {
+    /// By the last digit of the seed.
+    pub(crate) const ALL: [Self; 10] = [
+        Self::ReturningDisk,
+        Self::DeadDisk,
+        Self::ReplacedDisk,
+        Self::Flatten,
+        Self::Restore,
+        Self::FullNeighbour,
+        Self::FileGarbage,
+        Self::FullFileSystem,
+        Self::MirrorOutage,
+        Self::NearlyFullPrimary,
+    ];
+
+    pub(crate) fn counter(self) -> String {
+        format!("scenario.{self:?}")
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SmallDisks {
+    pub(crate) scenario: Scenario,
+    /// A tenant's limit is small, in place of the disks.
+    pub(crate) limits_tenant: bool,
+    /// How full the cluster is when a disk returns.
+    pub(crate) percent_at_return: u64,
+}
+
+impl Plan {
+    pub(super) fn with_small_disks(mut self, seed: u64) -> Self {
+        use {Fault::*, Scenario::*};
+        let (secs, count) = (Duration::from_secs, Scenario::ALL.len() as u64);
+        let scenario = Scenario::ALL[(seed % count) as usize];
+        let is_about_disks =
+            matches!(scenario, ReturningDisk | DeadDisk | ReplacedDisk | NearlyFullPrimary);
+        let limits_tenant = !is_about_disks && !(seed / count).is_multiple_of(2);
+        let small =
+            SmallDisks { scenario, limits_tenant, percent_at_return: one_of(&[60, 85, 85]) };
+
+        // Another program's data would explain any refusal, and a scenario may lose any one disk.
+        self.faults.retain(|it| !matches!(it, FullDisk | FailingDisk | BitRot | MisdirectedWrite));
+        self.faults.push(Kill);
+        let plan = match scenario {
+            FileGarbage | FullFileSystem => self.with_file_system().with_one_mount(small),
+            MirrorOutage | NearlyFullPrimary => self.with_sites(),
+            _ => self.with_few_requests(small),
+        };
+
+        // A short log makes a replica that was away need a transfer.
+        let needs_transfer = matches!(scenario, ReturningDisk | ReplacedDisk);
+        Self {
+            small_disks: Some(small),
+            duration: secs(draw(4..=8)),
+            spares_majority: false,
+            level: Level::newest().get(),
+            capacity: if limits_tenant { "1G" } else { SMALL_CAPACITY },
+            checkpoint_log: if needs_transfer { "64K" } else { "256K" },
+            rebuild_after: secs(600),
+            faults_at_once: plan.faults_at_once.min(2),
+            fault_pause_max: secs(3),
+            fault_time_max: plan.fault_time_max.min(secs(3)),
+            step_pause_max: secs(2),
+            ..plan
+        }
+    }
+
+    /// The usual guests and steps go on beside the scenario.
+    fn with_few_requests(self, small: SmallDisks) -> Self {
+        use Step::*;
+        let usual = [Create, Delete, Migrate, Snapshot, DeleteSnapshot, RollBack, Clone, Flatten];
+        let volume_steps = match small.scenario {
+            // They make one snapshot at most, so the data still fits.
+            Scenario::ReturningDisk if small.percent_at_return > 60 => vec![Migrate, ReadSnapshot],
+            // A restore asks for a quarter of the limit, which only these guests are sure to have.
+            Scenario::FullNeighbour => [mixture(&usual), vec![BackUp]].concat(),
+            _ => mixture(&usual),
+        };
+
+        let has_two_classes = small.scenario == Scenario::FullNeighbour && !small.limits_tenant;
+        Self {
+            // Each disk of a pool has all its data.
+            chunkservers: if has_two_classes { 6 } else { 3 },
+            has_two_classes,
+            metadata_servers: one_of(&[1, 1, 1, 3]),
+            copysets: draw(1..=3),
+            burst_max: 4,
+            readers: 0,
+            trims: false,
+            volume_steps,
+            server_steps: vec![TransferLeadership, TransferLeadership, Scrub],
+            ..self
+        }
+    }
+
+    /// No fault costs the mount its registration, so only a lack of space lets a call fail.
+    fn with_one_mount(self, small: SmallDisks) -> Self {
+        use Fault::*;
+        let kills = mixture(&[KillClient, KillFileServers, KillBoth]);
+        let has_tier = !small.limits_tenant && chance(0.3);
+        Self {
+            chunkservers: 3,
+            mounts: 1,
+            spares_mounts: true,
+            faults_at_once: 1,
+            faults: [kills, mixture(&[Kill, Stop, Reset, PowerCut, Pause, Isolation])].concat(),
+            tier_keep: Duration::from_secs(has_tier.into()),
+            ..self
+        }
+    }
+}
