@@ -152,6 +152,7 @@ impl Chunkserver {
         let dir = config.data_dir.join("copysets");
         let copysets =
             Copysets::new(host, disk, Arc::clone(&server), Arc::clone(&metrics), dir, id);
+        copysets.admission().register(registry);
         copysets.claim_slots()?;
         copysets.start_found().await?;
         let copysets = Arc::new(copysets);

@@ -31,17 +31,17 @@ use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
     StateMachine,
 };
+use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CopysetId, Level};
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 use transfer::receiver::{IncomingChunks, IncomingMaps};
-use transfer::{DamagedPiece, Sink, Source, StagedTransfer};
+use transfer::{Account, Admission, DamagedPiece, Pins, Sink, Source, StagedTransfer};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
@@ -130,6 +130,9 @@ pub struct Shared {
     pub repairer: OnceLock<tokio::sync::mpsc::Sender<DamagedPiece>>,
     /// Whether an entry waits for space on a full disk. This replica should then not lead.
     pub starved: AtomicBool,
+    /// Set when a write was sent away because the disk has no slot for its copy. A transfer that
+    /// this replica sends then gives way.
+    pub write_waits: AtomicBool,
     /// Told when maps were removed, whose slots a checkpoint would free.
     pub freed: tokio::sync::Notify,
     /// Told when a checkpoint has become durable.
@@ -146,6 +149,9 @@ pub struct Shared {
     /// replica transfer.
     recording: Mutex<MapFile>,
     incoming: Arc<tokio::sync::Mutex<IncomingChunks>>,
+    account: Account,
+    /// The transfers that it sends.
+    outgoing: Mutex<Vec<Weak<Pins>>>,
     freshness: Mutex<Freshness>,
 }
 
@@ -181,6 +187,7 @@ impl Shared {
             repairing: tokio::sync::Mutex::default(),
             repairer: OnceLock::new(),
             starved: AtomicBool::default(),
+            write_waits: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),
             checkpointed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
@@ -189,7 +196,20 @@ impl Shared {
             durable: Mutex::new(durable),
             recording: Mutex::new(map_file),
             incoming,
+            account: Account::new(Arc::default()),
+            outgoing: Mutex::default(),
         }
+    }
+
+    /// Makes its transfers share the room of the disk with those of other replicas.
+    #[must_use]
+    pub fn with_admission(self, admission: Arc<Admission>) -> Self {
+        Self { account: Account::new(admission), ..self }
+    }
+
+    /// What the transfer to this replica has and lacks of the disk.
+    pub fn transfer_space(&self) -> TransferSpace {
+        self.account.space()
     }
 
     /// Gives all space back. Nothing durable may name the chunks any more, and the state must not
@@ -197,13 +217,32 @@ impl Shared {
     ///
     /// # Errors
     /// If the file of arriving chunks is still there and can not be deleted.
-    pub async fn destroy(&self) -> io::Result<()> {
-        let mut incoming = self.incoming().await;
-        incoming.begin(None, &self.dir).await?;
-        incoming.keep_only(&BTreeSet::new(), &self.store);
-        drop(incoming);
-        self.store.destroy();
-        Ok(())
+    pub async fn destroy(self: &Arc<Self>) -> io::Result<()> {
+        self.incoming().await.clear(&self.store, &self.dir).await?;
+        self.account.clear();
+
+        let shared = Arc::clone(self);
+        blocking(move || {
+            shared.store.destroy();
+            shared.recording.lock().expect("no panic under the lock").maps.clear();
+            Ok(())
+        })
+        .await
+    }
+
+    /// How full its disk is.
+    fn fill(&self) -> Fill {
+        self.store.disk().slabs.usage().fill()
+    }
+
+    fn outgoing(&self) -> MutexGuard<'_, Vec<Weak<Pins>>> {
+        self.outgoing.lock().expect("no panic under the lock")
+    }
+
+    fn note_outgoing(&self, pins: &Arc<Pins>) {
+        let mut outgoing = self.outgoing();
+        outgoing.retain(|other| other.strong_count() > 0);
+        outgoing.push(Arc::downgrade(pins));
     }
 
     /// The chunks of a replica transfer that is arriving.
@@ -371,8 +410,11 @@ impl StateMachine for CopysetMachine {
         Ok((checkpoint, Box::new(source)))
     }
 
-    fn exact_source(&self, applied: LogPosition) -> Option<Box<dyn SnapshotSource>> {
-        Some(Box::new(Source::exact(&self.shared, applied)?))
+    fn exact_source(&self, applied: LogPosition) -> BoxFuture<'_, Option<Box<dyn SnapshotSource>>> {
+        Box::pin(async move {
+            let source = Source::exact(&self.shared, applied).await?;
+            Some(Box::new(source) as Box<dyn SnapshotSource>)
+        })
     }
 
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
@@ -422,23 +464,33 @@ impl CheckpointJob for Job {
             let Job { mut unsynced, fence, shared } = *self;
             let _checkpointing = shared.store.disk().checkpointing();
             let Checkpoint { position, membership } = checkpoint;
-            let maps = unsynced.maps.clone();
-            let meta =
-                Arc::new(Meta { position, membership, fence, maps, boot: shared.boot.clone() });
+            let boot = shared.boot.clone();
+            let meta = Meta { position, membership, fence, maps: Maps::new(), boot };
             let replay_until = shared.replay_until.load(Ordering::Acquire);
             if position.is_some_and(|position| position.index >= replay_until) {
                 unsynced.end_doubts();
             }
-
             patiently(&shared, Work::Checkpoint, || unsynced.persist()).await?;
-            let record = || async {
-                let _guard = shared.store.disk().recording.lock().await;
-                let shared = Arc::clone(&shared);
-                let meta = Arc::clone(&meta);
-                Ok(blocking(move || shared.record(&meta)).await?)
+
+            // All that takes time for each map is done on a blocking thread.
+            let (unsynced, recording) = (Arc::new(unsynced), &shared.store.disk().recording);
+            let record = || {
+                let (shared, unsynced) = (Arc::clone(&shared), Arc::clone(&unsynced));
+                let meta = meta.clone();
+                async move {
+                    let guard = recording.lock().await;
+                    blocking(move || shared.record(&Meta { maps: unsynced.maps(), ..meta }))
+                        .await?;
+                    Ok::<_, StoreError>(guard)
+                }
             };
-            patiently(&shared, Work::Checkpoint, record).await?;
-            unsynced.release();
+            let guard = patiently(&shared, Work::Checkpoint, record).await?;
+            blocking(move || {
+                unsynced.release();
+                Ok(())
+            })
+            .await?;
+            drop(guard);
             shared.checkpointed.notify_one();
             metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
             Ok(())

@@ -3,13 +3,14 @@
 //! Called by `receiver`. The user's sink says which items it still needs. `bounded`: a replica has
 //! one transfer, which is given up if its sender falls silent.
 
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::codec::message::{MANIFEST_ITEM, Reply};
+use crate::codec::message::{MANIFEST_ITEM, NOT_YET, Reply};
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{SnapshotMeta, Vote};
 use crate::state_machine::SnapshotSink;
@@ -48,6 +49,20 @@ struct Transfer {
     sink: Box<dyn SnapshotSink>,
     /// When the sender was last heard.
     heard: Instant,
+}
+
+/// Answers a sender that waits for its turn.
+pub(crate) async fn ask_turn(replica: &dyn Replica) -> Reply {
+    match replica.sink().await.map(|sink| sink?.ensure_turn()) {
+        Ok(Ok(())) => Reply::ItemWritten,
+        Ok(Err(error)) => refusal(&error),
+        Err(reason) => Reply::Refused(reason),
+    }
+}
+
+fn refusal(error: &io::Error) -> Reply {
+    let prefix = if error.kind() == io::ErrorKind::WouldBlock { NOT_YET } else { "" };
+    Reply::Refused(format!("{prefix}{error}"))
 }
 
 impl Inbound {
@@ -95,7 +110,7 @@ impl Inbound {
                 *current = Some(Transfer { session, vote, meta, sink, heard: Instant::now() });
                 Reply::Needs(items)
             }
-            Err(error) => Reply::Refused(error.to_string()),
+            Err(error) => refusal(&error),
         }
     }
 
@@ -176,8 +191,6 @@ impl Inbound {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use futures_util::future::BoxFuture;
 
     use super::*;

@@ -62,8 +62,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Returns a reader for the state at the last `applied` entry, if the log can not be applied
     /// again to newer contents. It is then sent in place of [`StateMachine::snapshot_source`].
     /// `apply` waits meanwhile.
-    fn exact_source(&self, _applied: LogPosition) -> Option<Box<dyn SnapshotSource>> {
-        None
+    fn exact_source(
+        &self,
+        _applied: LogPosition,
+    ) -> BoxFuture<'_, Option<Box<dyn SnapshotSource>>> {
+        Box::pin(async { None })
     }
 
     /// Returns a writer that replaces this replica's state.
@@ -94,7 +97,13 @@ pub trait SnapshotSource: Send {
 /// The receiving side of a snapshot. It is dropped without `finish` if the sender goes away. What
 /// it has written by then may be kept, so that the next `begin` asks for less.
 pub trait SnapshotSink: Send {
-    /// Reads the manifest and returns the items that are still needed.
+    /// Fails with [`io::ErrorKind::WouldBlock`] for as long as `begin` would. A sender that waits
+    /// has it called again and again, so it must be cheap.
+    fn ensure_turn(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+    /// Reads the manifest and returns the items that are still needed. After
+    /// [`io::ErrorKind::WouldBlock`] the sender drops its source, and waits for its turn.
     fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>>;
     /// Writes one item that `begin` asked for. Several writes may run at once, and they may outlive
     /// the sink. They must then not disturb the next one.

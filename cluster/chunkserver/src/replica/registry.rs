@@ -14,6 +14,7 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, node_of};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
+use crate::state_machine::transfer::{Admission, supervise};
 use crate::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use crate::store::Disk;
 use crate::store::chunk_map::Slot;
@@ -54,6 +55,7 @@ pub struct Copysets {
     disk: Arc<Disk>,
     server: Arc<ServerState>,
     metrics: Arc<Metrics>,
+    admission: Arc<Admission>,
     dir: PathBuf,
     /// The id of this server.
     id: ChunkserverId,
@@ -87,6 +89,7 @@ impl Copysets {
             disk,
             server,
             metrics,
+            admission: Arc::default(),
             dir,
             id,
             gone: Mutex::default(),
@@ -309,10 +312,14 @@ impl Copysets {
         self.leave_tombstone(id, replica.number()).await?;
         self.running.write().expect("no panic under the lock").remove(&id);
         copyset.shared().stop.cancel();
-        self.host.remove_group(GroupId(id.get())).await?;
-        self.clear_leftovers(id, replica).await?;
-        copyset.shared().destroy().await?;
-        Ok(())
+        let removed = self.host.remove_group(GroupId(id.get())).await;
+
+        // Whoever deletes its files frees its slots, also after a failure here. The replica that
+        // takes its place may need them.
+        let shared = Arc::clone(copyset.shared());
+        self.retired.lock().expect("no panic under the lock").insert((id, replica), shared);
+        removed?;
+        self.clear_leftovers(id, replica).await
     }
 
     /// Stops replicas whose logs have turned out to be damaged. They are
@@ -402,6 +409,11 @@ impl Copysets {
         &self.disk
     }
 
+    /// What admits the transfers to its replicas.
+    pub fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
     /// The raft host of all replicas.
     pub fn host(&self) -> &RaftHost {
         &self.host
@@ -445,13 +457,8 @@ impl Copysets {
             );
         }
 
-        let shared = Arc::new(Shared::new(
-            id,
-            dir,
-            found,
-            Arc::clone(&self.disk),
-            Arc::clone(&self.metrics),
-        ));
+        let shared = Shared::new(id, dir, found, Arc::clone(&self.disk), Arc::clone(&self.metrics));
+        let shared = Arc::new(shared.with_admission(Arc::clone(&self.admission)));
         let machine = CopysetMachine::new(Arc::clone(&shared));
         let group = match self
             .host
@@ -470,6 +477,7 @@ impl Copysets {
         // Entries that are in the log now may have been applied before the start.
         let until = group.status().last_log.map_or(0, |position| position.index);
         shared.replay_until.store(until, Ordering::Release);
+        tokio::spawn(supervise(Arc::clone(&shared)));
         let copyset = Arc::new(Copyset::new(shared, group, Arc::clone(&self.server)));
         self.idle().remove(&key);
         self.running.write().expect("no panic under the lock").insert(id, Arc::clone(&copyset));

@@ -9,13 +9,26 @@
 //! old log entries that are applied meanwhile never touch new content. The fence comes with its
 //! position, which is compared with raft's. [`sender`] sends, [`shared_slots`] sees to it that a
 //! slot is sent once, [`manifest`] has the formats.
+//!
+//! [`comparison`] finds what a replica lacks, and [`ledger`] decides whether its disk has room for
+//! that. [`supervision`] takes space back from both sides. Invariants: `catches_up`.
 
+mod admission;
+mod comparison;
+mod ledger;
 mod manifest;
+mod pins;
 pub mod receiver;
 mod sender;
 mod shared_slots;
+mod steps;
+mod supervision;
 
+pub(super) use admission::Account;
+pub use admission::Admission;
+pub(super) use pins::Pins;
 pub use sender::{DamagedPiece, RepairOutcome, Source};
+pub use supervision::supervise;
 
 use super::checkpoint::Meta;
 use super::{Shared, index_of};
@@ -23,21 +36,22 @@ use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::{Freshness, PieceIndexes};
 use crate::store::chunk::{Import, PIECE_BLOCKS, PIECES};
-use crate::store::{Chunk, MapId, Maps, StoreError};
+use crate::store::chunk_map::part_of;
+use crate::store::slab::SLOT_BYTES;
+use crate::store::{MapId, Maps, StoreError};
+use admission::{Ticket, no_room};
 use bytes::Bytes;
+use comparison::{compare, count_slots};
 use futures_util::future::BoxFuture;
+use ledger::{Need, Request};
 use manifest::{Entry, Manifest, decode_item};
-use receiver::IncomingChunks;
 use shared_slots::Recipe;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
 use spline_types::{ChunkId, Level};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
-
-/// Entries of a manifest that are compared before other tasks run, as the checksums may all be in
-/// memory. On a busy server each yield takes a whole turn, and the sender's wait has a limit.
-const ENTRIES_PER_YIELD: u32 = 32;
+use tokio::time::Instant;
 
 /// A replica transfer that was received completely.
 pub struct StagedTransfer {
@@ -47,9 +61,8 @@ pub struct StagedTransfer {
     pub fence: FenceTable,
     /// When its pieces were last changed.
     pub freshness: Freshness,
-    /// The number of its transfer.
-    transfer: u64,
-    recipes: BTreeMap<MapId, Recipe>,
+    ticket: Ticket,
+    recipes: Arc<BTreeMap<MapId, Recipe>>,
 }
 
 impl StagedTransfer {
@@ -64,47 +77,51 @@ impl StagedTransfer {
         checkpoint: &Checkpoint,
     ) -> Result<(), StoreError> {
         let mut incoming = shared.incoming().await;
-        incoming.ensure_current(self.transfer)?;
-        let maps = self.put_together(incoming.persist(&shared.store).await?)?;
+        incoming.ensure_current(self.ticket.transfer)?;
+        let maps = incoming.persist(&shared.store).await?;
 
+        // All that takes time for each map is done on a blocking thread.
         let Checkpoint { position, membership } = checkpoint.clone();
-        let meta = Meta {
-            position,
-            membership,
-            fence: self.fence.clone(),
-            maps,
-            boot: shared.boot.clone(),
-        };
-        let to = Arc::clone(shared);
+        let (fence, boot) = (self.fence.clone(), shared.boot.clone());
+        let (to, recipes) = (Arc::clone(shared), Arc::clone(&self.recipes));
         let freshness = self.freshness.clone();
-        let (meta, freshness) =
-            blocking(move || to.record_transfer(&meta, &freshness).map(|()| (meta, freshness)))
-                .await?;
+        let (maps, freshness) = blocking(move || {
+            let maps = put_together(&recipes, maps)?;
+            let meta = Meta { position, membership, fence, maps, boot };
+            to.record_transfer(&meta, &freshness).map(|()| (meta.maps, freshness))
+        })
+        .await?;
 
         let mut chunks = incoming.take(&shared.dir).await?;
-        let mut shares = Vec::new();
-        for (key, map) in meta.maps.iter().filter(|(key, _)| self.recipes.contains_key(key)) {
-            shared.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
-            shares.extend(chunks.insert(*key, shared.store.chunk(*key, Arc::clone(map))));
-        }
-        shares.iter().for_each(|share| shared.store.drop_spare(share));
-        shared.store.replace(chunks);
-        *shared.freshness() = freshness;
+        let (to, recipes) = (Arc::clone(shared), Arc::clone(&self.recipes));
+        blocking(move || {
+            let mut shares = Vec::new();
+            for (key, map) in maps.into_iter().filter(|(key, _)| recipes.contains_key(key)) {
+                to.store.disk().slabs.add_names(map.slots().map(|(_, slot)| slot));
+                shares.extend(chunks.insert(key, to.store.chunk(key, map)));
+            }
+            shares.iter().for_each(|share| to.store.drop_spare(share));
+            to.store.replace(chunks);
+            *to.freshness() = freshness;
+            Ok(())
+        })
+        .await?;
+        shared.account.clear();
         Ok(())
     }
+}
 
-    /// Replaces the shares among the maps that have arrived.
-    fn put_together(&self, mut maps: Maps) -> io::Result<Maps> {
-        let shares: Vec<_> = maps.values().cloned().collect();
-        for (number, (key, map)) in maps.iter_mut().enumerate() {
-            if let Some(recipe) = self.recipes.get(key) {
-                let lacking =
-                    || invalid(format!("a snapshot lacks blocks of one of its maps: chunk={key}"));
-                *map = Arc::new(recipe.follow(&shares[..=number]).ok_or_else(lacking)?);
-            }
+/// Replaces the shares among the maps that have arrived.
+fn put_together(recipes: &BTreeMap<MapId, Recipe>, mut maps: Maps) -> io::Result<Maps> {
+    let shares: Vec<_> = maps.values().cloned().collect();
+    for (number, (key, map)) in maps.iter_mut().enumerate() {
+        if let Some(recipe) = recipes.get(key) {
+            let lacking =
+                || invalid(format!("a snapshot lacks blocks of one of its maps: chunk={key}"));
+            *map = Arc::new(recipe.follow(&shares[..=number]).ok_or_else(lacking)?);
         }
-        Ok(maps)
     }
+    Ok(maps)
 }
 
 /// The receiving side.
@@ -117,7 +134,8 @@ pub struct Sink {
 #[derive(Default)]
 struct PartialTransfer {
     manifest: Manifest,
-    transfer: u64,
+    /// `None` until it is admitted.
+    ticket: Option<Ticket>,
     /// Chunks that are being received, each with one bit for each missing piece.
     partial: BTreeMap<MapId, u32>,
 }
@@ -138,12 +156,25 @@ impl Sink {
 }
 
 impl SnapshotSink for Sink {
+    fn ensure_turn(&mut self) -> io::Result<()> {
+        let (account, fill) = (&self.shared.account, self.shared.fill());
+        let awaited = account.ledger().ask(account.number, fill, Instant::now());
+        awaited.map_or(Ok(()), |need| Err(no_room(need)))
+    }
+
     fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
+        // A sender of an older build does not ask for its turn, but sends manifest after manifest.
+        let turn = self.ensure_turn();
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
         Box::pin(to_completion(async move {
-            let manifest = Manifest::decode(&manifest, shared.copyset)
-                .map_err(|why| invalid(format!("snapshot manifest: {why}")))?;
+            turn?;
+            let copyset = shared.copyset;
+            let manifest = blocking(move || {
+                Manifest::decode(&manifest, copyset)
+                    .map_err(|why| invalid(format!("snapshot manifest: {why}")))
+            })
+            .await?;
             let (gathering, wanted) = begin(&shared, manifest).await?;
             *work.lock().await = gathering;
             Ok(wanted)
@@ -171,18 +202,20 @@ impl SnapshotSink for Sink {
                     "snapshot ended before it was received completely: chunk={id}"
                 )));
             }
-            let PartialTransfer {
-                manifest: Manifest { position, fence, chunks }, transfer, ..
-            } = gathering;
-            let freshness = Freshness::since(
-                index_of(position),
-                chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk).filter_map(freshness_of),
-            );
-            let recipes =
-                chunks.into_iter().filter_map(|entry| Some((entry.id, entry.recipe?))).collect();
-            self.shared.incoming().await.ensure_current(transfer)?;
-            *self.staged.lock().expect("no panic under the lock") =
-                Some(StagedTransfer { position, fence, freshness, transfer, recipes });
+            let ticket = gathering.ticket.ok_or_else(|| invalid("no snapshot has begun".into()))?;
+            let Manifest { position, fence, chunks } = gathering.manifest;
+            let staged = blocking(move || {
+                let families = chunks.chunk_by(|one, next| one.id.chunk == next.id.chunk);
+                let freshness =
+                    Freshness::since(index_of(position), families.filter_map(freshness_of));
+                let recipes = chunks.into_iter().filter_map(|it| Some((it.id, it.recipe?)));
+                let recipes = Arc::new(recipes.collect::<BTreeMap<_, _>>());
+                Ok(StagedTransfer { position, fence, freshness, ticket, recipes })
+            })
+            .await?;
+
+            self.shared.incoming().await.ensure_current(staged.ticket.transfer)?;
+            *self.staged.lock().expect("no panic under the lock") = Some(staged);
             Ok(())
         }))
     }
@@ -199,104 +232,49 @@ fn freshness_of(family: &[Entry]) -> Option<(ChunkId, PieceIndexes)> {
     ))
 }
 
-/// Compares the manifest with the chunks that are here, and returns the missing items.
+/// Compares the manifest with the chunks that are here, and returns the missing items if the disk
+/// has room for them.
 async fn begin(
     shared: &Arc<Shared>,
     manifest: Manifest,
 ) -> io::Result<(PartialTransfer, Vec<u32>)> {
     // The files that it would leave are not for a build of an older level.
-    if manifest.level() >= Level::REDIRECTS && !shared.store.disk().slabs.redirects() {
+    let level = manifest.level();
+    if level >= Level::REDIRECTS && !shared.store.disk().slabs.redirects() {
         return Err(io::Error::other(format!(
-            "this server has not heard of the cluster's level yet, the copy begins again: level={}",
-            manifest.level()
+            "this server has not heard of the cluster's level yet, the copy begins again: \
+             level={level}"
         )));
     }
 
     let mut incoming = shared.incoming().await;
-    // What has arrived keeps its position until all of it was compared, because that may fail.
-    let before = incoming.position();
-    incoming.begin(before.or(manifest.position).min(manifest.position), &shared.dir).await?;
-    if before > manifest.position && manifest.level().max(shared.level()) >= Level::SNAPSHOTS {
-        // It may be of a later era than this replica transfer.
-        incoming.keep_only(&BTreeSet::new(), &shared.store);
-    }
+    let (account, begun) = (&shared.account, Instant::now());
+    let awaited = account.space().awaited;
+    let difference = compare(shared, &mut incoming, &manifest, level).await?;
+    let slots = count_slots(&shared.store, &incoming).await;
+    let need = Need { missing: difference.bytes(awaited), ..slots };
+    let transfer = incoming.begin(manifest.position, &shared.dir).await?;
 
-    let mut partial = BTreeMap::new();
-    let mut wanted = Vec::new();
-    for (number, entry) in (0u32..).zip(&manifest.chunks) {
-        let missing = prepare(shared, &mut incoming, entry).await?;
-        if missing != 0 {
-            partial.insert(entry.id, missing);
-            wanted.extend(
-                (0..PIECES)
-                    .filter(|piece| (missing >> piece) & 1 == 1)
-                    .map(|piece| number * PIECES + piece),
+    let is_complete = difference.items.is_empty();
+    let (request, fill) =
+        (Request { transfer, need, is_complete, took: begun.elapsed() }, shared.fill());
+    let is_admitted = account.ledger().admit(account.number, request, fill, Instant::now());
+    if !is_admitted {
+        incoming.clear(&shared.store, &shared.dir).await?;
+        if awaited == 0 {
+            account.admission.waits.inc();
+            tracing::info!(
+                copyset = %shared.copyset,
+                bytes = need.missing + need.held,
+                "a transfer waits until this disk has room for it"
             );
         }
-        if number.is_multiple_of(ENTRIES_PER_YIELD) {
-            tokio::task::yield_now().await;
-        }
+        return Err(no_room(need));
     }
-    incoming.keep_only(
-        &manifest.chunks.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(),
-        &shared.store,
-    );
 
-    let transfer = incoming.begin(manifest.position, &shared.dir).await?;
+    let ticket = Some(Ticket { account: account.clone(), transfer });
     incoming.save(&shared.store, &shared.dir, shared.copyset).await?;
-    Ok((PartialTransfer { manifest, transfer, partial }, wanted))
-}
-
-/// Puts the most similar chunk that is here among the arriving ones. Returns one bit for each piece
-/// that it lacks.
-async fn prepare(
-    shared: &Shared,
-    incoming: &mut IncomingChunks,
-    entry: &Entry,
-) -> Result<u32, StoreError> {
-    let store = &shared.store;
-    let applied = shared.freshness().applied;
-    let living = MapId::from(entry.id.chunk);
-    let mut best = (store.chunk(entry.id, Arc::default()), entry.pieces);
-    // A map that is not kept here yet stems from the living one.
-    let arrived = incoming.get(entry.id).or(incoming.get(living)).cloned();
-    let stored = store.get(entry.id).or_else(|| store.get(living));
-    let mut outcome = Ok(());
-    for (chunk, index) in
-        [(arrived.as_deref(), index_of(incoming.position())), (stored.as_deref(), applied)]
-    {
-        let Some(chunk) = chunk.filter(|_| best.1 != 0) else { continue };
-        match usable(shared, entry, chunk, index).await {
-            Ok(other) if other.1.count_ones() < best.1.count_ones() => {
-                store.drop_spare(&std::mem::replace(&mut best, other).0)
-            }
-            Ok((other, _)) => store.drop_spare(&other),
-            Err(error) => outcome = Err(error),
-        }
-    }
-    incoming.put(best.0, store);
-    outcome.map(|()| best.1)
-}
-
-/// Returns those pieces of `chunk` that the entry has too, and one bit for each that is left. The
-/// chunk has all changes up to `index`.
-async fn usable(
-    shared: &Shared,
-    entry: &Entry,
-    chunk: &Chunk,
-    index: u64,
-) -> Result<(Arc<Chunk>, u32), StoreError> {
-    let wanted = entry.recipe.as_ref().map_or([u16::MAX; _], Recipe::own_blocks);
-    let copy = Arc::new(chunk.excerpt(entry.id, &wanted));
-    // A kept map never changes.
-    let index = if chunk.key().is_kept() { u64::MAX } else { index };
-    let wrong =
-        entry.wrong_in(&copy, index).await.inspect_err(|_| shared.store.drop_spare(&copy))?;
-    // Whatever stays here counts as up to date in the next transfer.
-    for piece in (0..PIECES).filter(|piece| (wrong >> piece) & 1 == 1) {
-        copy.give_up(piece * PIECE_BLOCKS..(piece + 1) * PIECE_BLOCKS);
-    }
-    Ok((copy, wrong & entry.pieces))
+    Ok((PartialTransfer { manifest, ticket, partial: difference.pieces }, difference.items))
 }
 
 impl PartialTransfer {
@@ -311,17 +289,25 @@ impl PartialTransfer {
         let entry = self.manifest.chunks.get((item / PIECES) as usize);
         let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
         // An item that arrives twice is harmless.
-        if !self.partial.contains_key(&id) {
-            return Ok(None);
-        }
+        let is_missing = self.partial.get(&id).is_some_and(|missing| (missing >> piece) & 1 == 1);
+        let transfer = self.ticket.as_ref().map(|ticket| ticket.transfer);
+        let Some(transfer) = transfer.filter(|_| is_missing) else { return Ok(None) };
         let (sums, data) = decode_item(bytes, piece)
             .map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
 
-        let incoming = shared.incoming().await;
-        incoming.ensure_current(self.transfer)?;
+        let mut incoming = shared.incoming().await;
+        incoming.ensure_current(transfer)?;
+        let parts = sums.chunk_by(|(one, _), (next, _)| part_of(*one) == part_of(*next)).count();
+        let (account, fill) = (&shared.account, shared.fill());
+        let has_room = account.ledger().take(account.number, parts as u64 * SLOT_BYTES, fill);
+        if !has_room {
+            supervision::give_way(shared, &mut incoming).await?;
+            return Err(io::Error::other("guests need the space of this copy, it begins again"));
+        }
+
         let Some(chunk) = incoming.get(id) else { return Ok(None) };
         let import = chunk.begin_import(&sums, bytes.slice_ref(data));
-        Ok(Some(Arrival { transfer: self.transfer, id, piece, import }))
+        Ok(Some(Arrival { transfer, id, piece, import }))
     }
 
     /// Puts a written item into its chunk, unless its transfer was replaced meanwhile.
@@ -342,6 +328,9 @@ impl PartialTransfer {
         *missing &= !(1 << piece);
         if *missing == 0 {
             self.partial.remove(&id);
+            if self.partial.is_empty() {
+                shared.account.ledger().complete(shared.account.number);
+            }
             incoming.arrived(&shared.store, &shared.dir, shared.copyset).await?;
         }
         Ok(())

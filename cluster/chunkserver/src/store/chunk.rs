@@ -31,6 +31,7 @@ mod slot_sharing;
 mod targets;
 mod writes;
 
+use super::changed_maps::ChangedMaps;
 use super::checksum::{self, DAMAGED};
 use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, within};
 use super::map_history::{History, MapId};
@@ -78,6 +79,7 @@ pub struct Changes {
     /// The pages of checksums whose slots were written.
     pub pages: Mutex<BTreeSet<Page>>,
     pub(super) unmerged: UnmergedChunks,
+    pub(super) maps: ChangedMaps,
 }
 
 /// Pieces of a chunk in which replicas are compared and copied.
@@ -105,6 +107,8 @@ struct State {
     overlaid: BTreeSet<u32>,
     /// Blocks that match no checksum while the log is applied again after [`Merge::Kept`].
     doubtful: BTreeSet<u32>,
+    /// Whether the next checkpoint knows that it must capture the map.
+    is_noted: bool,
 }
 
 /// A chunk.
@@ -134,6 +138,7 @@ impl Chunk {
             watched: None,
             overlaid: BTreeSet::new(),
             doubtful: BTreeSet::new(),
+            is_noted: false,
         };
         Self {
             id,
@@ -402,8 +407,20 @@ impl Chunk {
         self.state.read().expect("no panic under the lock")
     }
 
+    /// Returns the map for a checkpoint. Its next change is noted for the one after.
+    pub(super) fn capture(&self) -> Arc<Map> {
+        let mut state = self.state.write().expect("no panic under the lock");
+        state.is_noted = false;
+        Arc::clone(&state.map)
+    }
+
+    /// Every change takes this lock, so no checkpoint misses one.
     fn exclusive(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().expect("no panic under the lock")
+        let mut state = self.state.write().expect("no panic under the lock");
+        if !std::mem::replace(&mut state.is_noted, true) {
+            self.changes.maps.note_uncaptured(self.key());
+        }
+        state
     }
 }
 

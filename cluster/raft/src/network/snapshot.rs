@@ -4,7 +4,8 @@
 //! Called by `network` ([`send`]); `inbound_snapshot` is the other end. The user defines the
 //! contents. The receiver says which items it still needs, so an interrupted transfer continues
 //! where it ended. `bounded`: only a few items are in flight at once, and all transfers of a host
-//! share one [`Throttle`]. [`Receivers`] makes transfers end although clients keep writing.
+//! share one [`Throttle`]. [`Receivers`] makes transfers end although clients keep writing. A
+//! receiver that has no room yet is asked for its turn, and nothing is kept for it meanwhile.
 
 mod read_ahead;
 mod receivers;
@@ -16,12 +17,13 @@ pub(crate) use throttle::Throttle;
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::error::NetworkError;
 use tokio::time::Instant;
 
-use crate::codec::message::{MANIFEST_ITEM, Reply, Request, To};
+use crate::codec::message::{MANIFEST_ITEM, NOT_YET, Reply, Request, TURN_ITEM, To};
 use crate::metrics::Metrics;
 use crate::network::peers::Link;
 use crate::openraft_types::{RpcError, TypeConfig, Vote};
@@ -31,14 +33,19 @@ use read_ahead::{Item, ReadAhead};
 
 /// Items of one transfer that are in flight at once.
 const ITEMS_IN_FLIGHT: usize = 4;
-/// Longest wait for one item or for the list of needed items. The receiver writes to its disk
-/// meanwhile.
+/// Longest wait for an item. The receiver writes to its disk meanwhile.
 const ITEM_LIMIT: Duration = Duration::from_secs(30);
 /// Longest wait for the end, at which the receiver syncs everything.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
+/// The receiver goes through the manifest at the beginning, at the end, and to save its progress.
+/// So both limits are a second longer for each so many of its bytes: ten chunks, on a slow disk.
+const MANIFEST_BYTES_PER_SECOND: usize = 4 << 10;
+/// Pause between two questions whether the turn of a snapshot has come.
+const TURN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Most bytes of a manifest that fit into one message.
 const MANIFEST_STEP: usize = 32 << 20;
+
 fn failed(reason: impl ToString) -> RpcError {
     RpcError::Network(NetworkError::from_string(reason))
 }
@@ -66,6 +73,8 @@ pub(crate) async fn send(
     let mut sending = receivers.begin(to.node, snapshot.meta.last_log_id.map_or(0, |id| id.index));
 
     let mut manifest = source.manifest().await.map_err(failed)?;
+    let allowance = Duration::from_secs((manifest.len() / MANIFEST_BYTES_PER_SECOND) as u64);
+    let item_limit = ITEM_LIMIT + allowance;
     while manifest.len() > MANIFEST_STEP {
         let front = Request::SnapshotItem {
             session,
@@ -76,9 +85,15 @@ pub(crate) async fn send(
     }
 
     let begin = Request::SnapshotBegin { vote, session, meta: snapshot.meta, manifest };
-    let needed = match link.call(to, begin, ITEM_LIMIT).await.map_err(failed)? {
+    let needed = match link.call(to, begin, item_limit).await.map_err(failed)? {
         Reply::Needs(items) => items,
         Reply::HigherVote(vote) => return Ok(vote),
+        Reply::Refused(reason) if reason.starts_with(NOT_YET) => {
+            // They hold disk space, and the log.
+            drop((source, sending));
+            wait_for_turn(to, link, session).await;
+            return Err(failed(reason));
+        }
         other => return Err(failed(format!("{other:?}"))),
     };
     tracing::info!(group = %to.group, to = %to.node, items = needed.len(), "sending a snapshot");
@@ -115,7 +130,7 @@ pub(crate) async fn send(
         metrics.snapshot_bytes_sent.inc_by(data.len() as u64);
         receivers.count(data.len() as u64);
         sending.sent();
-        on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, ITEM_LIMIT));
+        on_the_way.push(link.call(to, Request::SnapshotItem { session, item, data }, item_limit));
 
         // Requests of clients use the same connection, and must not queue behind several items.
         let has_clients = throttle.has_clients(metrics.client_requests(), Instant::now());
@@ -131,13 +146,26 @@ pub(crate) async fn send(
         written(Some(reply))?;
     }
 
-    match link.call(to, Request::SnapshotFinish { session }, FINISH_LIMIT).await.map_err(failed)? {
+    let finish = Request::SnapshotFinish { session };
+    match link.call(to, finish, FINISH_LIMIT + allowance).await.map_err(failed)? {
         Reply::Installed(vote) => {
             sending.installed();
             metrics.snapshots_sent.inc();
             Ok(vote)
         }
         other => Err(failed(format!("{other:?}"))),
+    }
+}
+
+/// Waits until the receiver has room for a snapshot, or fails in another way.
+async fn wait_for_turn(to: To, link: &Link, session: u64) {
+    loop {
+        let question = Request::SnapshotItem { session, item: TURN_ITEM, data: Bytes::new() };
+        match link.call(to, question, ITEM_LIMIT).await {
+            Ok(Reply::Refused(reason)) if reason.starts_with(NOT_YET) => {}
+            _ => return,
+        }
+        tokio::time::sleep(TURN_PAUSE).await;
     }
 }
 

@@ -303,8 +303,8 @@ impl RaftStateMachine<TypeConfig> for Adapter {
             let meta = self.recovered.clone();
             return Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Local }));
         }
-        if let Some(source) =
-            self.applied.and_then(|applied| self.machine.exact_source(position(&applied)))
+        if let Some(applied) = self.applied
+            && let Some(source) = self.machine.exact_source(position(&applied)).await
         {
             let meta = SnapshotMeta {
                 last_log_id: self.applied,

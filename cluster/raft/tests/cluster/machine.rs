@@ -23,6 +23,9 @@ use tokio::sync::Notify;
 /// Register → (number of writes, index of the last one, value).
 pub(crate) type Registers = BTreeMap<u64, (u64, u64, Bytes)>;
 
+/// While this file lies beside its state, a machine has no room for a snapshot.
+pub(crate) const NO_ROOM: &str = "no-room";
+
 /// What a test can read while the group runs.
 #[derive(Clone, Default)]
 pub(crate) struct Shared(pub(crate) Arc<Mutex<Registers>>, Arc<ApplyFault>, Arc<()>);
@@ -36,6 +39,9 @@ struct ApplyFault {
     /// Checkpoints that have begun since `by_checkpoint` was set.
     checkpoints: AtomicUsize,
     needs_checkpoint: Notify,
+    /// Manifests and questions that were refused for lack of room.
+    manifests_refused: AtomicUsize,
+    turns_refused: AtomicUsize,
 }
 
 impl Shared {
@@ -57,6 +63,16 @@ impl Shared {
     /// How many checkpoints have begun since [`Shared::fail_checkpoint`].
     pub(crate) fn checkpoints(&self) -> usize {
         self.1.checkpoints.load(Ordering::Relaxed)
+    }
+
+    /// How many manifests were refused because of [`NO_ROOM`].
+    pub(crate) fn manifests_refused(&self) -> usize {
+        self.1.manifests_refused.load(Ordering::Relaxed)
+    }
+
+    /// How often a sender has asked for its turn in vain.
+    pub(crate) fn turns_refused(&self) -> usize {
+        self.1.turns_refused.load(Ordering::Relaxed)
     }
 
     /// How many holds raft keeps.
@@ -160,7 +176,8 @@ impl StateMachine for Machine {
     }
 
     fn snapshot_sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
-        Ok(Box::new(Sink { shared: self.shared.clone(), received: Registers::new() }))
+        let has_room = !self.path.with_file_name(NO_ROOM).exists();
+        Ok(Box::new(Sink { shared: self.shared.clone(), received: Registers::new(), has_room }))
     }
 
     fn installed(&mut self, checkpoint: Checkpoint) -> BoxFuture<'_, io::Result<()>> {
@@ -211,11 +228,27 @@ impl SnapshotSource for Source {
 struct Sink {
     shared: Shared,
     received: Registers,
+    has_room: bool,
+}
+
+impl Sink {
+    fn ensure_room(&self, refusals: &AtomicUsize) -> io::Result<()> {
+        if self.has_room {
+            return Ok(());
+        }
+        refusals.fetch_add(1, Ordering::Relaxed);
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 }
 
 impl SnapshotSink for Sink {
+    fn ensure_turn(&mut self) -> io::Result<()> {
+        self.ensure_room(&self.shared.1.turns_refused)
+    }
+
     fn begin(&mut self, manifest: Bytes) -> BoxFuture<'_, io::Result<Vec<u32>>> {
-        async move { Ok((0..manifest.as_ref().get_u32_le()).collect()) }.boxed()
+        let room = self.ensure_room(&self.shared.1.manifests_refused);
+        async move { room.map(|()| (0..manifest.as_ref().get_u32_le()).collect()) }.boxed()
     }
 
     fn write(&mut self, _item: u32, mut data: Bytes) -> BoxFuture<'static, io::Result<()>> {

@@ -262,7 +262,7 @@ fn a_dead_leader_is_replaced_and_catches_up_by_log() {
 }
 
 #[test]
-fn a_follower_behind_the_purged_log_gets_a_snapshot() {
+fn a_follower_behind_the_purged_log_gets_a_snapshot_once_it_has_room() {
     let (dirs, mut nodes) = three();
     write(&nodes, 1, "before");
     let at = leader(&nodes);
@@ -275,8 +275,16 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot() {
         node.run(node.group.checkpoint()).unwrap();
     }
     write(&nodes, 1, "after");
+    let no_room = dirs[away].path().join(machine::NO_ROOM);
+    std::fs::write(&no_room, []).unwrap();
     nodes.push(Node::start(&dirs[away], id, Some(address)));
     introduce(&nodes);
+
+    let follower = &nodes[2].shared;
+    until("the leader asks for its turn instead of sending manifests", || {
+        (follower.turns_refused() > follower.manifests_refused()).then_some(())
+    });
+    std::fs::remove_file(no_room).unwrap();
     until("the follower has the snapshot and the log after it", || {
         let shared = &nodes[2].shared;
         (shared.value(1)? == "after" && (0..40).all(|i| shared.writes(2 + i) == 1)).then_some(())

@@ -13,10 +13,13 @@
 //! [recipe](super::shared_slots). It is written only if there is any of these, and version 3 only
 //! if a recipe has a split part or change bits.
 //!
+//! Version 4 has after the recipes, for each piece of each chunk, one bit for each of its parts
+//! that has any block, u8. Its shares may carry [`Loan`]s.
+//!
 //! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum
 //! u32)* | data of the blocks. Blocks that are not there are not sent.
 
-use super::shared_slots::Recipe;
+use super::shared_slots::{Loan, Recipe, find_loans};
 use crate::state_machine::checkpoint::{
     put_chunk, put_count, put_eras, put_fence, put_position, take_chunk, take_count, take_eras,
     take_fence, take_position,
@@ -25,6 +28,7 @@ use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::PieceIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES};
+use crate::store::chunk_map::PARTS;
 use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::LogPosition;
@@ -33,16 +37,32 @@ use spline_types::{CopysetId, Era, Level, Versions};
 
 /// Versions of manifest and items.
 const VERSIONS: Versions = Versions::new(&[
+    (SLOTS, Level::SPACE),    // the parts of each piece, loans
     (3, Level::REDIRECTS),    // recipes with split parts and change bits
     (ERAS, Level::SNAPSHOTS), // kept maps, recipes
     (1, Level::FIRST),        // pieces of 128 blocks
 ]);
 const ERAS: u32 = 2;
+const SLOTS: u32 = 4;
+/// Parts of a piece.
+pub(super) const PIECE_PARTS: usize = PARTS / PIECES as usize;
+const _: () = assert!(PIECE_PARTS == u8::BITS as usize);
 /// Bytes that a chunk takes in the manifest.
 const ENTRY_BYTES: usize = 32;
 
 /// The content of an item: number and checksum of each block, and the data of all.
 type Item<'a> = (Vec<(u32, u32)>, &'a [u8]);
+
+/// For each piece, one bit for each of its parts that has any block.
+pub(super) type PieceParts = [u8; PIECES as usize];
+
+/// Lists the parts for which `has_blocks` holds.
+pub(super) fn parts_by_piece(has_blocks: impl Fn(usize) -> bool) -> PieceParts {
+    std::array::from_fn(|piece| {
+        let bit = |part: usize| u8::from(has_blocks(piece * PIECE_PARTS + part)) << part;
+        (0..PIECE_PARTS).fold(0, |bits, part| bits | bit(part))
+    })
+}
 
 /// One chunk of a manifest, or the share of one map.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,6 +78,10 @@ pub(super) struct Entry {
     pub(super) changed: Option<PieceIndexes>,
     /// `None` if the pieces are the whole chunk.
     pub(super) recipe: Option<Recipe>,
+    /// `None` if the sender does not tell them.
+    pub(super) parts: Option<PieceParts>,
+    /// What the share carries for later maps. The receiver finds that in their recipes.
+    pub(super) loans: Vec<Loan>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -84,6 +108,14 @@ impl Entry {
         Ok((0..PIECES as usize).filter(is_wrong).fold(0, |bits, piece| bits | 1 << piece))
     }
 
+    /// The parts that have any block, if the manifest tells them in any way.
+    pub(super) fn known_parts(&self) -> Option<PieceParts> {
+        self.parts.or_else(|| {
+            let own = self.recipe.as_ref()?.own_blocks();
+            Some(parts_by_piece(|part| own[part] != 0))
+        })
+    }
+
     /// The pieces that have any block.
     fn present(&self) -> impl Iterator<Item = u32> + use<> {
         let pieces = self.pieces;
@@ -94,6 +126,9 @@ impl Entry {
 impl Manifest {
     /// The first level that has everything in it.
     pub(super) fn level(&self) -> Level {
+        if self.chunks.iter().any(|entry| entry.parts.is_some()) {
+            return Level::SPACE;
+        }
         let of_fence = if self.fence.eras().is_empty() { Level::FIRST } else { Level::SNAPSHOTS };
         let recipes = self.chunks.iter().filter_map(|entry| entry.recipe.as_ref());
         recipes.map(Recipe::level).fold(of_fence, Level::max)
@@ -128,6 +163,13 @@ impl Manifest {
             for entry in &self.chunks {
                 out.put_u8(entry.recipe.is_some().into());
                 entry.recipe.iter().for_each(|recipe| recipe.encode(&mut out));
+            }
+        }
+
+        if version >= SLOTS {
+            for entry in &self.chunks {
+                let parts = entry.parts.unwrap_or([u8::MAX; _]);
+                entry.present().for_each(|piece| out.put_u8(parts[piece as usize]));
             }
         }
 
@@ -170,6 +212,8 @@ impl Manifest {
                     digests: [0; PIECES as usize],
                     changed: None,
                     recipe: None,
+                    parts: None,
+                    loans: Vec::new(),
                 })
             })
             .collect::<Result<Vec<Entry>, String>>()?;
@@ -198,6 +242,20 @@ impl Manifest {
                         entry.recipe = Some(Recipe::decode(&mut body, older)?);
                     }
                 }
+            }
+        }
+
+        if version >= SLOTS {
+            for entry in &mut chunks {
+                let mut parts = PieceParts::default();
+                for piece in entry.present() {
+                    parts[piece as usize] = body.try_get_u8().map_err(short)?;
+                }
+                entry.parts = Some(parts);
+            }
+            for family in chunks.chunk_by_mut(|one, next| one.id.chunk == next.id.chunk) {
+                let loans = find_loans(family.iter().map(|it| (it.id, it.recipe.as_ref())));
+                family.iter_mut().zip(loans).for_each(|(entry, loans)| entry.loans = loans);
             }
         }
         Ok(Self { position, fence, chunks })

@@ -9,11 +9,13 @@
 //! (`replicas_identical`). What has arrived is also named by a file, so that a restart does not
 //! lose it. That file may be older than the chunks here, because the next transfer compares all
 //! chunks with the sender's anyway. But it must not name a slot that is free, so it is deleted
-//! before a chunk is given up.
+//! before a chunk is given up. It leaves out [`Loan`]s, because it does not tell whose they are.
 //!
 //! Bytes, little-endian: magic "SPLCSINC" | version u32 | copyset u32 | position and chunks as in
 //! the checkpoint | crc32c u32.
 
+use super::shared_slots::Loan;
+use super::steps::Steps;
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::{checked, put_maps, put_position, take_maps, take_position};
 use crate::store::checksum::crc32c;
@@ -22,7 +24,7 @@ use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
 use spline_atomic_file::{Options, replace_durably, sync_directory};
 use spline_raft::LogPosition;
-use spline_types::{CopysetId, Level, Versions};
+use spline_types::{ChunkId, CopysetId, Level, Versions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -89,6 +91,8 @@ pub struct IncomingChunks {
     /// The position that its replica transfer covers.
     position: Option<LogPosition>,
     chunks: BTreeMap<MapId, Arc<Chunk>>,
+    /// The blocks that they carry for other maps.
+    loans: BTreeMap<MapId, Vec<Loan>>,
     /// Chunks that have arrived since the file was written.
     unsaved: usize,
     has_file: bool,
@@ -150,9 +154,20 @@ impl IncomingChunks {
         dir: &Path,
     ) -> io::Result<()> {
         if self.position.is_some_and(|position| position.index < applied.index) {
-            self.begin(None, dir).await?;
-            self.keep_only(&BTreeSet::new(), store);
+            self.clear(store, dir).await?;
         }
+        Ok(())
+    }
+
+    /// Ends the current transfer, and gives up all chunks.
+    ///
+    /// # Errors
+    /// If the file can not be deleted.
+    pub async fn clear(&mut self, store: &ChunkStore, dir: &Path) -> io::Result<()> {
+        // Chunks keep their position for as long as any is here.
+        self.begin(self.position, dir).await?;
+        self.keep_only(&BTreeSet::new(), store).await;
+        self.position = None;
         Ok(())
     }
 
@@ -176,17 +191,46 @@ impl IncomingChunks {
         self.chunks.get(&id.into())
     }
 
+    /// Whether no chunk is here.
+    pub(super) fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    /// The names of all maps.
+    pub(super) fn keys(&self) -> Vec<MapId> {
+        self.chunks.keys().copied().collect()
+    }
+
+    /// All maps of a chunk.
+    pub(super) fn maps_of(&self, chunk: ChunkId) -> Vec<Arc<Chunk>> {
+        self.chunks.range(MapId::all_of(chunk)).map(|(_, chunk)| Arc::clone(chunk)).collect()
+    }
+
+    /// The blocks that a chunk carries for other maps, once they have arrived.
+    pub(super) fn loans(&self, id: MapId) -> &[Loan] {
+        self.loans.get(&id).map(Vec::as_slice).unwrap_or_default()
+    }
+
     /// Adds a chunk, or replaces it.
-    pub fn put(&mut self, chunk: Arc<Chunk>, store: &ChunkStore) {
+    pub(super) fn put(&mut self, chunk: Arc<Chunk>, loans: Vec<Loan>, store: &ChunkStore) {
+        self.loans.insert(chunk.key(), loans);
         if let Some(before) = self.chunks.insert(chunk.key(), chunk) {
             store.drop_spare(&before);
         }
     }
 
     /// Gives up all other chunks.
-    pub fn keep_only(&mut self, wanted: &BTreeSet<MapId>, store: &ChunkStore) {
-        let gone = self.chunks.extract_if(.., |id, _| !wanted.contains(id));
-        gone.for_each(|(_, chunk)| store.drop_spare(&chunk));
+    pub(super) async fn keep_only(&mut self, wanted: &BTreeSet<MapId>, store: &ChunkStore) {
+        let mut steps = Steps::default();
+        for id in self.keys() {
+            if !wanted.contains(&id)
+                && let Some(chunk) = self.chunks.remove(&id)
+            {
+                self.loans.remove(&id);
+                store.drop_spare(&chunk);
+                steps.advance().await;
+            }
+        }
     }
 
     /// Notes that a chunk is complete. Writes the file from time to time.
@@ -220,7 +264,17 @@ impl IncomingChunks {
         if self.chunks.is_empty() {
             return Ok(());
         }
-        let arriving = IncomingMaps { position: self.position, maps: self.persist(store).await? };
+        let mut arriving =
+            IncomingMaps { position: self.position, maps: self.persist(store).await? };
+        let mut steps = Steps::default();
+        for (id, map) in &mut arriving.maps {
+            for loan in self.loans(*id) {
+                let own = map.layout(loan.part).only(!loan.blocks);
+                Arc::make_mut(map).set(loan.part, own);
+            }
+            steps.advance().await;
+        }
+
         self.has_file = true;
         let dir = dir.to_owned();
         let level = store.disk().level.get();
@@ -236,9 +290,13 @@ impl IncomingChunks {
     /// # Errors
     /// If the disk fails.
     pub async fn persist(&self, store: &ChunkStore) -> io::Result<Maps> {
-        let maps: Maps = self.chunks.iter().map(|(id, chunk)| (*id, chunk.map())).collect();
-        let mut pages = BTreeSet::new();
-        pages.extend(maps.values().flat_map(|map| map.slots()).map(|(_, slot)| Page::of(slot)));
+        let (mut maps, mut pages, mut steps) = (Maps::new(), BTreeSet::new(), Steps::default());
+        for (id, chunk) in &self.chunks {
+            let map = chunk.map();
+            pages.extend(map.slots().map(|(_, slot)| Page::of(slot)));
+            maps.insert(*id, map);
+            steps.advance().await;
+        }
         store.disk().io.persist(&pages).await?;
         Ok(maps)
     }
@@ -249,6 +307,7 @@ impl IncomingChunks {
     /// If the file can not be deleted.
     pub async fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<MapId, Arc<Chunk>>> {
         self.begin(None, dir).await?;
+        self.loans.clear();
         Ok(std::mem::take(&mut self.chunks))
     }
 }

@@ -7,29 +7,33 @@
 //! the log is applied again on top. For the others that is wrong: an entry may keep a map, or skip
 //! what is covered. Their slots get a name until they are sent, so that writes go to other slots
 //! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
-//! it; the next one goes on.
+//! it; the next one goes on. So does a guest that needs the space of those [`Pins`].
 //!
 //! Blocks that do not match their checksums are repaired before they are sent, if that is possible.
 
 use super::invalid;
-use super::manifest::{Entry, Manifest, encode_item};
-use super::shared_slots::{Recipe, take_apart};
+use super::manifest::{Entry, Manifest, encode_item, parts_by_piece};
+use super::pins::{Pins, SlotPins};
+use super::shared_slots::{Recipe, Shares};
+use super::steps::Steps;
+use crate::blocking::blocking;
 use crate::state_machine::checkpoint::Meta;
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use crate::store::chunk_map::{Map, Slot};
-use crate::store::{Chunk, MapId, Slabs};
+use crate::store::{Chunk, MapId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSource};
-use spline_types::{ChunkId, Era};
+use spline_types::{ChunkId, Era, Level};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The sending side.
 pub struct Source {
@@ -39,6 +43,7 @@ pub struct Source {
     chunks: Option<Vec<ChunkCapture>>,
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
+    pins: Arc<Pins>,
 }
 
 /// Blocks that a transfer has read, and of which some are damaged.
@@ -65,55 +70,66 @@ pub enum RepairOutcome {
 /// A chunk when the transfer began.
 enum ChunkCapture {
     Plain(ChunkId),
-    Exact { keys: Vec<MapId>, maps: Vec<Arc<Map>>, names: Arc<SlotPins> },
+    Exact { keys: Vec<MapId>, maps: Vec<Arc<Map>>, pins: Weak<SlotPins> },
 }
 
 /// Where the pieces of an entry are read.
 #[derive(Clone)]
 enum Content {
     Plain(ChunkId),
-    Share { key: MapId, share: Arc<Map>, _names: Arc<SlotPins> },
-}
-
-/// Keeps slots as they are until it is dropped.
-struct SlotPins(Arc<Slabs>, Vec<Slot>);
-
-impl Drop for SlotPins {
-    fn drop(&mut self) {
-        self.0.end_names(self.1.drain(..));
-    }
+    Share { key: MapId, share: Arc<Map>, pins: Weak<SlotPins> },
 }
 
 impl Source {
     /// Returns the last checkpoint, and a reader for the chunks, with the fence of that checkpoint.
     pub fn new(shared: Arc<Shared>) -> (Checkpoint, Self) {
         let Meta { position, membership, fence, .. } = shared.durable();
-        (Checkpoint { position, membership }, Self::at(shared, position, fence))
+        let mut source = Self::empty(shared, position, fence);
+        let keys = source.shared.store.keys();
+        keys.chunk_by(are_one_chunk).for_each(|family| source.add(family));
+        (Checkpoint { position, membership }, source)
     }
 
     /// Returns a reader for the state at the last `applied` entry; `None` if the last checkpoint
-    /// will do, because all is plain.
-    pub fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
+    /// will do, because all is plain. No entry may be applied meanwhile.
+    pub async fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
         let fence = shared.fence.read().expect("no panic under the lock").clone();
+        let keys = shared.store.keys();
         // The log after the checkpoint may change a clone that is deleted by now. Without its
         // cover, the receiver would answer otherwise.
         let is_needed = fence.deleted() != shared.durable().fence.deleted()
             || !fence.eras().is_empty()
-            || !shared.store.keys().into_iter().all(|key| is_plain(shared, key));
-        is_needed.then(|| Self::at(Arc::clone(shared), Some(applied), fence))
+            || !keys.iter().all(|key| is_plain(shared, *key));
+        if !is_needed {
+            return None;
+        }
+
+        let mut source = Self::empty(Arc::clone(shared), Some(applied), fence);
+        let mut steps = Steps::default();
+        let families: Vec<&[MapId]> = keys.chunk_by(are_one_chunk).collect();
+        for family in families {
+            source.add(family);
+            for _ in family {
+                steps.advance().await;
+            }
+        }
+        Some(source)
     }
 
-    fn at(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
-        let keys = shared.store.keys();
-        let families = keys.chunk_by(|one, next| one.chunk == next.chunk);
-        let chunks = Some(families.map(|family| capture(&shared, family)).collect());
-        Self {
-            shared,
-            manifest: Manifest { position, fence, chunks: Vec::new() },
-            chunks,
-            unsent: BTreeMap::new(),
-        }
+    fn empty(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
+        let manifest = Manifest { position, fence, chunks: Vec::new() };
+        let (chunks, unsent) = (Some(Vec::new()), BTreeMap::new());
+        Self { shared, manifest, chunks, unsent, pins: Arc::default() }
     }
+
+    fn add(&mut self, family: &[MapId]) {
+        let captured = capture(&self.shared, family, &self.pins);
+        self.chunks.get_or_insert_default().push(captured);
+    }
+}
+
+fn are_one_chunk(one: &MapId, next: &MapId) -> bool {
+    one.chunk == next.chunk
 }
 
 fn is_plain(shared: &Shared, key: MapId) -> bool {
@@ -130,7 +146,7 @@ fn is_plain(shared: &Shared, key: MapId) -> bool {
 }
 
 /// `apply` waits for this, so it only names the slots.
-fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
+fn capture(shared: &Shared, family: &[MapId], pins: &Pins) -> ChunkCapture {
     if let [key] = family
         && is_plain(shared, *key)
     {
@@ -150,36 +166,45 @@ fn capture(shared: &Shared, family: &[MapId]) -> ChunkCapture {
         keys.push(chunk.key());
         maps.push(map);
     }
-    let slabs = Arc::clone(&shared.store.disk().slabs);
-    slabs.add_names(slots.iter().copied());
-    ChunkCapture::Exact { keys, maps, names: Arc::new(SlotPins(slabs, slots)) }
+    let pins = pins.add(family[0].chunk, &shared.store.disk().slabs, slots);
+    ChunkCapture::Exact { keys, maps, pins }
 }
 
 impl Content {
+    fn chunk(&self) -> ChunkId {
+        match self {
+            Self::Plain(id) => *id,
+            Self::Share { key, .. } => key.chunk,
+        }
+    }
+
+    /// Returns what must be held while it is read.
+    fn pin(&self, shared: &Shared) -> io::Result<Option<Arc<SlotPins>>> {
+        let Self::Share { pins, .. } = self else { return Ok(None) };
+        let pins = pins.upgrade().filter(|_| !shared.starved.load(Ordering::Acquire));
+        pins.map(Some).ok_or_else(|| {
+            io::Error::other("writes need the space that this copy holds, it begins again")
+        })
+    }
+
     /// Returns the chunk to read. A plain one that was discarded meanwhile is `None`. The log will
     /// discard it on the receiver too.
-    fn open(&self, shared: &Shared) -> io::Result<Option<Arc<Chunk>>> {
+    fn open(&self, shared: &Shared) -> Option<Arc<Chunk>> {
         match self {
-            Self::Share { .. } if shared.starved.load(Ordering::Acquire) => {
-                Err(io::Error::other("writes need the space that this copy holds, it begins again"))
-            }
-            Self::Share { key, share, .. } => Ok(Some(shared.store.chunk(*key, Arc::clone(share)))),
-            Self::Plain(id) => Ok(shared.store.get(*id)),
+            Self::Share { key, share, .. } => Some(shared.store.chunk(*key, Arc::clone(share))),
+            Self::Plain(id) => shared.store.get(*id),
         }
     }
 
     async fn export(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Blocks> {
-        let Some(chunk) = self.open(shared)? else { return Ok(Blocks::default()) };
+        let Some(chunk) = self.open(shared) else { return Ok(Blocks::default()) };
         Ok(chunk.export(blocks).await?)
     }
 
     /// Has damaged blocks repaired. Returns them as they are then; `None` if no peer has them.
     async fn repair(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Option<Blocks>> {
         let Some(repairer) = shared.repairer.get() else { return Ok(None) };
-        let chunk = match self {
-            Self::Plain(id) => *id,
-            Self::Share { key, .. } => key.chunk,
-        };
+        let chunk = self.chunk();
         let (outcome, answer) = oneshot::channel();
         let piece = DamagedPiece { chunk, blocks: blocks.clone(), outcome };
         repairer.send(piece).await.map_err(|_| io::Error::other("the replica has stopped"))?;
@@ -208,18 +233,21 @@ impl Content {
 
 impl ChunkCapture {
     /// The maps to send.
-    fn into_contents(self, may_split: bool) -> Vec<(MapId, Content, Option<Recipe>)> {
+    async fn into_contents(self, level: Level) -> Vec<(MapId, Content, Option<Recipe>)> {
         match self {
             Self::Plain(id) => vec![(id.into(), Content::Plain(id), None)],
-            Self::Exact { keys, maps, names } => {
+            Self::Exact { keys, maps, pins } => {
+                let (mut shares, mut steps) = (Shares::new(level), Steps::default());
+                for map in maps {
+                    shares.add(&map);
+                    steps.advance().await;
+                }
+
                 let content = |(key, (share, recipe))| {
-                    (
-                        key,
-                        Content::Share { key, share: Arc::new(share), _names: Arc::clone(&names) },
-                        Some(recipe),
-                    )
+                    let (share, pins) = (Arc::new(share), Weak::clone(&pins));
+                    (key, Content::Share { key, share, pins }, Some(recipe))
                 };
-                keys.into_iter().zip(take_apart(&maps, may_split)).map(content).collect()
+                keys.into_iter().zip(shares.finish()).map(content).collect()
             }
         }
     }
@@ -234,11 +262,13 @@ async fn list(
 ) -> io::Result<(Vec<Entry>, Vec<Content>)> {
     let mut entries = Vec::new();
     let mut contents = Vec::new();
+    let level = shared.level();
     for captured in chunks {
-        for (id, content, recipe) in captured.into_contents(shared.store.disk().slabs.redirects()) {
-            let Summary { digest, pieces: digests } = match content.open(shared)? {
-                Some(chunk) => chunk.summary().await?,
-                None => Summary::default(),
+        for (id, content, recipe) in captured.into_contents(level).await {
+            let _pins = content.pin(shared)?;
+            let (Summary { digest, pieces: digests }, map) = match content.open(shared) {
+                Some(chunk) => (chunk.summary().await?, chunk.map()),
+                None => (Summary::default(), Arc::default()),
             };
             content.ensure_valid(shared)?;
 
@@ -247,7 +277,10 @@ async fn list(
             // The receiver gets later changes from the log.
             let changed = Some(shared.freshness().of(id.chunk).map(|changed| changed.min(index)));
             if pieces != 0 || recipe.is_some() {
-                entries.push(Entry { id, digest, pieces, digests, changed, recipe });
+                let parts =
+                    (level >= Level::SPACE).then(|| parts_by_piece(|part| map.blocks(part) != 0));
+                let loans = Vec::new();
+                entries.push(Entry { id, digest, pieces, digests, changed, recipe, parts, loans });
                 contents.push(content);
             }
             // The checksums may all be in memory.
@@ -263,10 +296,12 @@ impl SnapshotSource for Source {
             let chunks =
                 self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
             let manifest = std::mem::take(&mut self.manifest);
+            self.shared.note_outgoing(&self.pins);
             let (chunks, contents) =
                 list(&self.shared, chunks, index_of(manifest.position)).await?;
             self.unsent = (0..).zip(contents).collect();
-            Ok(Manifest { chunks, ..manifest }.encode(self.shared.copyset))
+            let copyset = self.shared.copyset;
+            blocking(move || Ok(Manifest { chunks, ..manifest }.encode(copyset))).await
         })
     }
 
@@ -275,10 +310,18 @@ impl SnapshotSource for Source {
         self.unsent = self.unsent.split_off(&(item / PIECES));
         let content = self.unsent.get(&(item / PIECES)).cloned();
         let shared = Arc::clone(&self.shared);
+        self.pins.sends_since.get_or_init(Instant::now);
+
+        // Pinned before the next read is asked for, which may release this chunk.
+        let pinned = content
+            .ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))
+            .and_then(|content| {
+                self.pins.release_before(content.chunk());
+                content.pin(&shared).map(|pins| (content, pins))
+            });
 
         Box::pin(async move {
-            let content =
-                content.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
+            let (content, _pins) = pinned?;
             let piece = item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS;
             let mut blocks = content.export(&shared, piece.clone()).await?;
             if blocks.has_damage {

@@ -1,14 +1,19 @@
 //! Takes the maps of a chunk apart so that each block is sent once, and puts them together again.
 //!
 //! Called by both sides of a replica transfer. Pure. The *share* of a map has those of its blocks
-//! whose place no older map uses, and no others: the receiver could mistake blocks of another map
-//! for ones that it has. Shares travel like chunks, and arrive with one slot for each part. A map's
-//! *recipe* says in which shares each of its parts is: in one, or in two if it will be split.
+//! whose place no older map uses. Shares travel like chunks, and arrive with one slot for each
+//! part. A map's *recipe* says in which shares each of its parts is: in one, or in two if it will
+//! be split.
+//!
+//! From level 7 on, blocks that a map adds to the slot of an older one travel in the older share,
+//! as a [`Loan`]. So they lie in one slot on the receiver too. The receiver must not mistake them
+//! for blocks of the older map.
 //!
 //! Recipe, little-endian: history | count u32, (parts u16, origin)*. Origin: blocks u16 | how many
 //! maps back the share is u32. If `parts` has bit 15, the origin of a base follows.
 
 use crate::state_machine::checkpoint::{put_count, take_count};
+use crate::store::MapId;
 use crate::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use crate::store::map_history::History;
 use crate::store::part_layout::{Layout, Placement};
@@ -43,18 +48,35 @@ pub(super) struct Recipe {
     runs: Vec<(u16, Origins)>,
 }
 
+/// Blocks that a share carries for a later map.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Loan {
+    pub(super) part: usize,
+    pub(super) blocks: u16,
+    /// The oldest map that has them.
+    pub(super) map: MapId,
+}
+
 /// For each block of a part's slots, the newest map whose share has it.
 #[derive(Default)]
 struct Owners(BTreeMap<Slot, [Option<u32>; PART_BLOCKS as usize]>);
 
 impl Owners {
-    /// Finds the origins of a part of the next map, and notes which blocks its share gets.
-    fn add(&mut self, number: u32, layout: Layout, may_split: bool) -> Origins {
+    /// Finds the origins of a part of the map whose share is the last one, and gives the shares
+    /// their new blocks.
+    fn add(&mut self, shares: &mut [Map], part: usize, layout: Layout, level: Level) -> Origins {
+        let (number, may_split) = (shares.len() as u32 - 1, level >= Level::REDIRECTS);
         let mut found = SmallVec::<[Origin; 2]>::new();
         for placement in layout.placements() {
             let owners = placement.slot().and_then(|slot| self.0.get(&slot));
+            let carrier = owners.and_then(|owners| owners.iter().flatten().max().copied());
+            let carrier = carrier.filter(|_| level >= Level::SPACE);
             for block in (0..PART_BLOCKS).filter(|block| placement.has(*block)) {
+                // The carrier may have another version of the block, from its second slot.
+                let has_room =
+                    |share: &u32| (shares[*share as usize].blocks(part) >> block) & 1 == 0;
                 let owner = owners.and_then(|owners| owners[block as usize]);
+                let owner = owner.or(carrier.filter(has_room));
                 let back = number - owner.unwrap_or(number);
                 match found.iter_mut().find(|origin| origin.back == back) {
                     Some(origin) => origin.blocks |= 1 << block,
@@ -77,12 +99,22 @@ impl Owners {
             }
         };
 
-        for placement in layout.only(origins.own_blocks()).placements() {
-            let Some(slot) = placement.slot() else { continue };
-            let owners = (0..).zip(self.0.entry(slot).or_default());
-            owners
-                .filter(|(block, _)| placement.has(*block))
-                .for_each(|(_, it)| *it = Some(number));
+        for Origin { blocks, back } in [origins.top, origins.base] {
+            let share = &mut shares[(number - back) as usize];
+            let new = layout.only(blocks & !share.blocks(part));
+            if new == Layout::EMPTY {
+                continue;
+            }
+            let grown = new.placements().fold(share.layout(part), extended);
+            share.set(part, if back == 0 { new } else { grown });
+
+            for placement in new.placements() {
+                let Some(slot) = placement.slot() else { continue };
+                let owners = (0..).zip(self.0.entry(slot).or_default());
+                owners
+                    .filter(|(block, _)| placement.has(*block))
+                    .for_each(|(_, it)| *it = Some(number - back));
+            }
         }
         origins
     }
@@ -98,27 +130,73 @@ impl Origins {
     }
 }
 
-/// Returns share and recipe for each map of a chunk.
-pub(super) fn take_apart(family: &[Arc<Map>], may_split: bool) -> Vec<(Map, Recipe)> {
-    let mut apart: Vec<_> = family
-        .iter()
-        .map(|map| (Map::default(), Recipe { history: map.history.clone(), runs: Vec::new() }))
-        .collect();
+/// Adds blocks to a layout if they lie in one of its slots.
+pub(super) fn extended(layout: Layout, more: Placement) -> Layout {
+    let grown = |it: Placement| {
+        let added = if it.location == more.location { more.blocks } else { 0 };
+        Placement { blocks: it.blocks | added, ..it }
+    };
+    Layout::new(grown(layout.top()), grown(layout.base()))
+}
 
-    for part in 0..PARTS {
-        let mut owners = Owners::default();
-        for ((number, map), (share, recipe)) in (0..).zip(family).zip(&mut apart) {
-            let layout = map.layout(part);
-            let origins = owners.add(number, layout, may_split);
-            share.set(part, layout.only(origins.own_blocks()));
-            match recipe.runs.last_mut() {
+/// Takes the maps of a chunk apart, one after the other.
+pub(super) struct Shares {
+    level: Level,
+    /// For each part.
+    owners: Vec<Owners>,
+    shares: Vec<Map>,
+    recipes: Vec<Recipe>,
+}
+
+impl Shares {
+    /// Begins a chunk, for a receiver of this level.
+    pub(super) fn new(level: Level) -> Self {
+        let owners = (0..PARTS).map(|_| Owners::default()).collect();
+        Self { level, owners, shares: Vec::new(), recipes: Vec::new() }
+    }
+
+    /// Adds the next map.
+    pub(super) fn add(&mut self, map: &Map) {
+        self.shares.push(Map::default());
+        let mut runs = Vec::<(u16, Origins)>::new();
+        for (part, owners) in self.owners.iter_mut().enumerate() {
+            let origins = owners.add(&mut self.shares, part, map.layout(part), self.level);
+            match runs.last_mut() {
                 Some((parts, last)) if *last == origins => *parts += 1,
-                _ => recipe.runs.push((1, origins)),
+                _ => runs.push((1, origins)),
+            }
+        }
+        self.recipes.push(Recipe { history: map.history.clone(), runs });
+    }
+
+    /// Returns share and recipe for each map.
+    pub(super) fn finish(self) -> Vec<(Map, Recipe)> {
+        self.shares.into_iter().zip(self.recipes).collect()
+    }
+}
+
+/// Returns the loans in the share of each map of a chunk.
+pub(super) fn find_loans<'a>(
+    family: impl Iterator<Item = (MapId, Option<&'a Recipe>)>,
+) -> Vec<Vec<Loan>> {
+    let mut known = Vec::<[u16; PARTS]>::new();
+    let mut loans = Vec::<Vec<Loan>>::new();
+    for (number, (map, recipe)) in family.enumerate() {
+        known.push(recipe.map_or([u16::MAX; _], Recipe::own_blocks));
+        loans.push(Vec::new());
+
+        for (part, Origins { top, base }) in recipe.into_iter().flat_map(Recipe::parts) {
+            for Origin { blocks, back } in [top, base] {
+                let carrier = number - back as usize;
+                let blocks = blocks & !known[carrier][part];
+                if blocks != 0 {
+                    known[carrier][part] |= blocks;
+                    loans[carrier].push(Loan { part, blocks, map });
+                }
             }
         }
     }
-
-    apart
+    loans
 }
 
 impl Recipe {
@@ -227,20 +305,34 @@ mod tests {
         tops.iter().map(map).collect()
     }
 
-    fn shares(family: &[Arc<Map>], may_split: bool) -> Vec<u16> {
-        take_apart(family, may_split).iter().map(|(share, _)| share.blocks(0)).collect()
+    fn take_apart(family: &[Arc<Map>], level: Level) -> Vec<(Map, Recipe)> {
+        let mut shares = Shares::new(level);
+        family.iter().for_each(|map| shares.add(map));
+        shares.finish()
+    }
+
+    fn shares(family: &[Arc<Map>], level: Level) -> Vec<u16> {
+        take_apart(family, level).iter().map(|(share, _)| share.blocks(0)).collect()
     }
 
     #[test]
     fn blocks_that_would_need_a_third_share_are_sent_again_and_then_borrowed() {
         let family = family(&[(0, 0xFF), (0, 0x1FF), (0, 0x3FF), (0, 0x3FF), (1, 1)]);
-        assert_eq!(shares(&family, true), [0xFF, 0x100, 0x300, 0, 1]);
-        assert_eq!(shares(&family[..4], false), [0xFF, 0x1FF, 0x3FF, 0]);
+        assert_eq!(shares(&family, Level::REDIRECTS), [0xFF, 0x100, 0x300, 0, 1]);
+        assert_eq!(shares(&family[..4], Level::SNAPSHOTS), [0xFF, 0x1FF, 0x3FF, 0]);
+    }
+
+    #[test]
+    fn blocks_of_one_slot_travel_in_one_share_unless_that_has_another_version() {
+        let holes = family(&[(0, 0xFF), (0, 0x1FF), (0, 0x3FF), (0, 0x3FF), (1, 1)]);
+        assert_eq!(shares(&holes, Level::SPACE), [0x3FF, 0, 0, 0, 1]);
+        let overwritten = family(&[(1, 1), (1, 3), (1, 7)]);
+        assert_eq!(shares(&overwritten, Level::SPACE), [0xFF, 6, 0]);
     }
 
     #[test]
     fn golden_bytes_of_a_split() {
-        let (_, recipe) = take_apart(&family(&[(0, 0xFF), (1, 3)]), true).remove(1);
+        let (_, recipe) = take_apart(&family(&[(0, 0xFF), (1, 3)]), Level::REDIRECTS).remove(1);
         let mut bytes = Vec::new();
         recipe.encode(&mut bytes);
         let split = [1, 0x80, 3, 0, 0, 0, 0, 0, 0xFC, 0, 1, 0, 0, 0];

@@ -1,6 +1,9 @@
 //! Copies of replicas amid cuts, copy-ups, lists and rollbacks. A copy must end as a replica that
 //! has applied the whole log.
 
+mod space;
+
+use super::receiver::IncomingChunks;
 use super::*;
 use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
@@ -20,6 +23,7 @@ use spline_types::ClusterLevel;
 use spline_types::{
     ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, View, VolumeId,
 };
+use std::rc::Rc;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -89,8 +93,15 @@ impl Log {
 struct Replica {
     machine: CopysetMachine,
     applied: u64,
-    _running: Running,
+    running: Rc<Running>,
     dir: Arc<TempDir>,
+}
+
+/// That of an empty replica.
+fn directory() -> Arc<TempDir> {
+    let dir = tempfile::tempdir().expect("tempdir");
+    Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
+    Arc::new(dir)
 }
 
 impl Replica {
@@ -99,13 +110,11 @@ impl Replica {
     }
 
     fn at(level: Level) -> Self {
-        let dir = tempfile::tempdir().expect("tempdir");
-        Meta::default().save(dir.path(), COPYSET, Level::FIRST).expect("saves");
-        Self::open(Arc::new(dir), level)
+        Self::open(directory(), level, 0)
     }
 
-    fn open(dir: Arc<TempDir>, level: Level) -> Self {
-        let limits = Limits { spare_chunks: 1, capacity: 0, files: 8 };
+    fn open(dir: Arc<TempDir>, level: Level, capacity: u64) -> Self {
+        let limits = Limits { spare_chunks: 1, capacity, files: 8 };
         let running =
             Running::on(opened_at(&dir.path().join("pool"), limits, level), DiskQueue::clone);
         let disk = Disk::new(Arc::clone(&running.io), Default::default(), ClusterLevel::new(level));
@@ -114,13 +123,14 @@ impl Replica {
         let (applied, metrics) =
             (index_of(found.meta.position), Arc::new(Metrics::register(&mut Default::default())));
         let shared = Shared::new(COPYSET, dir.path().to_owned(), found, disk, metrics);
-        Self { machine: CopysetMachine::new(Arc::new(shared)), applied, _running: running, dir }
+        let running = Rc::new(running);
+        Self { machine: CopysetMachine::new(Arc::new(shared)), applied, running, dir }
     }
 
     fn restart(self) -> Self {
         let (dir, level) = (Arc::clone(&self.dir), self.machine.shared.level());
         drop(self);
-        Self::open(dir, level)
+        Self::open(dir, level, 0)
     }
 
     async fn apply(&mut self, log: &Log) {
@@ -147,7 +157,7 @@ impl Replica {
 
     /// As raft chooses.
     async fn source(&mut self) -> (Checkpoint, Box<dyn SnapshotSource>) {
-        if let Some(source) = self.machine.exact_source(at(self.applied)) {
+        if let Some(source) = self.machine.exact_source(at(self.applied)).await {
             return (self.now(), source);
         }
         self.save().await;
@@ -161,9 +171,9 @@ impl Replica {
         limit: usize,
     ) -> io::Result<usize> {
         let mut sink = self.machine.snapshot_sink().expect("has one");
-        let wanted = sink.begin(source.manifest().await?).await.expect("begins");
+        let wanted = sink.begin(source.manifest().await?).await?;
         for item in wanted.iter().take(limit) {
-            sink.write(*item, source.read(*item).await?).await.expect("writes");
+            sink.write(*item, source.read(*item).await?).await?;
         }
         if wanted.len() <= limit {
             sink.finish().await.expect("finishes");
@@ -206,7 +216,7 @@ proptest! {
     #[test]
     fn a_copy_ends_as_the_log_says(
         rounds in vec((events(), events(), 0..6usize, any::<[bool; 4]>()), 1..10),
-        level in prop::sample::select(&[Level::POOLS, Level::REDIRECTS, Level::REDIRECTS][..]),
+        level in prop::sample::select(&[Level::POOLS, Level::REDIRECTS, Level::SPACE, Level::SPACE][..]),
     ) {
         tokio::runtime::Runtime::new().expect("runtime").block_on(async {
             let (mut log, [mut model, mut from, mut to]) =
@@ -376,8 +386,8 @@ async fn the_list_of_what_has_arrived_is_not_written_more_often_for_more_maps() 
     let (to, mut incoming, mut saves) = (Replica::new(), IncomingChunks::default(), 0);
     let Shared { store, dir, .. } = &*to.machine.shared;
     for index in (0..2048).map(ChunkIndex::new) {
-        incoming
-            .put(store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default()), store);
+        let chunk = store.chunk(ChunkId { volume: VolumeId::new(1), index }, Arc::default());
+        incoming.put(chunk, Vec::new(), store);
     }
     for _ in 0..2048 {
         incoming.arrived(store, dir, COPYSET).await.expect("notes");
@@ -396,6 +406,8 @@ async fn other_tasks_run_while_a_manifest_is_compared_but_not_after_each_entry()
         digests: [0; _],
         changed: None,
         recipe: None,
+        parts: None,
+        loans: Vec::new(),
     };
     let manifest = Manifest { chunks: (0..2048).map(entry).collect(), ..Manifest::default() };
 
@@ -405,7 +417,7 @@ async fn other_tasks_run_while_a_manifest_is_compared_but_not_after_each_entry()
         comparing.as_mut().poll(context)
     });
     assert_eq!(counted.await.expect("compares").1.len(), 2048);
-    assert!((32..256).contains(&polls), "polls={polls}");
+    assert!((128..512).contains(&polls), "polls={polls}");
 }
 
 #[test]
@@ -420,11 +432,14 @@ fn golden_bytes_of_a_manifest_with_shared_slots() {
         digests: [0; _],
         changed: None,
         recipe: Some(recipe),
+        parts: None,
+        loans: Vec::new(),
     };
-    let apart = shared_slots::take_apart(&[map.clone(), map].map(Arc::new), true);
+    let mut shares = shared_slots::Shares::new(Level::REDIRECTS);
+    (0..2).for_each(|_| shares.add(&map));
     let chunks = [MapId { chunk, until: Era::new(5) }, chunk.into()]
         .into_iter()
-        .zip(apart)
+        .zip(shares.finish())
         .map(entry)
         .collect();
     let manifest = Manifest { chunks, ..Manifest::default() };

@@ -474,6 +474,10 @@ impl Chunk {
         }
         state.summary = None;
         Arc::make_mut(&mut state.map).set(part, layout);
+        if !layout.placements().map(|it| it.location).eq(before.placements().map(|it| it.location))
+        {
+            self.changes.maps.note_uncounted(self.id);
+        }
 
         before.slots().filter(|slot| !layout.names(*slot)).for_each(|slot| self.leave(slot));
         // A kept map may be able to merge what this one has left.

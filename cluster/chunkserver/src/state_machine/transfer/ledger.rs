@@ -1,0 +1,424 @@
+//! Decides which of the transfers to one disk may take space.
+//!
+//! Called by [`super::admission`]. Pure. Must not know: chunks, who sends. Invariants:
+//! `catches_up`, `background_never_fills`.
+//!
+//! A transfer runs only if all that it lacks fits beside what the running ones lack, so none waits
+//! for space that another holds. The others wait in a queue. One may overtake those before it only
+//! if there is room for them too, or if they would not fit even alone.
+
+use spline_types::space::{Fill, TransferSpace};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A transfer leaves the queue if its sender does not ask for this long.
+const ASK_LIMIT: Duration = Duration::from_secs(30);
+/// The same after its turn has come. The sender then makes a manifest first.
+const MANIFEST_LIMIT: Duration = Duration::from_secs(600);
+/// Time for checkpoints and merges to free slots, before a need is reported as too large.
+const FREEING_WAIT: Duration = Duration::from_secs(15);
+/// Time for the scheduler to replace a replica whose transfer is too large. It can not if the
+/// copyset needs that replica for its quorum. The transfer may then use all room of the guests.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(90);
+/// A need that is too large is counted again after this time, because data may have been deleted.
+const RECOUNT_EVERY: Duration = Duration::from_secs(20);
+/// But a disk spends only one in so many parts of its time on each such count.
+const RECOUNT_SHARE: u32 = 20;
+/// How long an interrupted transfer keeps data that is in the way: enough for an election.
+const RESUME_WAIT: Duration = Duration::from_secs(5);
+/// How long it keeps other data: enough for the reboot of a sender.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+
+/// The space of a transfer, in bytes of whole slots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Need {
+    /// Has yet to arrive.
+    pub(super) missing: u64,
+    /// Has arrived.
+    pub(super) held: u64,
+    /// Old data of the replica that is freed at the end.
+    pub(super) replaced: u64,
+}
+
+impl Need {
+    /// Whether new data lies beside old data for a while.
+    fn is_temporary(self) -> bool {
+        self.replaced > 0
+    }
+
+    fn fits(self, fill: Fill) -> bool {
+        self.missing <= room(fill, self.is_temporary())
+    }
+
+    /// The need after all that has arrived was dropped.
+    fn emptied(self) -> Self {
+        Self { missing: self.missing + self.held, held: 0, ..self }
+    }
+}
+
+fn room(fill: Fill, is_temporary: bool) -> u64 {
+    if is_temporary { fill.transfer_room() } else { fill.room() }
+}
+
+/// What a comparison of a manifest has found.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    /// The number of the transfer among those of its replica.
+    pub(super) transfer: u64,
+    pub(super) need: Need,
+    /// Whether no item is missing.
+    pub(super) is_complete: bool,
+    /// The time that the comparison took.
+    pub(super) took: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    /// Its place in the queue.
+    place: u64,
+    need: Need,
+    stage: Stage,
+    /// Whether it runs because [`REPLACEMENT_WAIT`] is over.
+    is_last_resort: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Waiting(Wait),
+    Running {
+        transfer: u64,
+        is_complete: bool,
+    },
+    /// It keeps its data and its room for a while, so that the next one can go on.
+    Interrupted(Instant),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    expires: Instant,
+    recount_at: Instant,
+    /// Since when it would not fit even alone.
+    too_large_since: Option<Instant>,
+}
+
+impl Wait {
+    fn is_too_large_for(self, time: Duration, now: Instant) -> bool {
+        self.too_large_since.is_some_and(|since| since + time <= now)
+    }
+}
+
+/// The transfers to one disk, by a number of their replica.
+#[derive(Default)]
+pub(super) struct Ledger {
+    claims: BTreeMap<u64, Claim>,
+    places: u64,
+}
+
+impl Ledger {
+    /// Notes that a sender asks. Returns the need for which it must still wait, if any.
+    pub(super) fn ask(&mut self, replica: u64, fill: Fill, now: Instant) -> Option<Need> {
+        self.expire(now);
+        let mut claim = *self.claims.get(&replica)?;
+        let Stage::Waiting(mut wait) = claim.stage else { return None };
+
+        let is_too_large = !claim.need.fits(self.settled(replica, fill));
+        wait.too_large_since = is_too_large.then(|| wait.too_large_since.unwrap_or(now));
+        claim.stage = Stage::Waiting(wait);
+        let is_called = self.fits(replica, claim, fill)
+            || self.is_last_resort(replica, claim, fill, now)
+            || (is_too_large && wait.recount_at <= now);
+
+        wait.expires = now + if is_called { MANIFEST_LIMIT } else { ASK_LIMIT };
+        self.claims.insert(replica, Claim { stage: Stage::Waiting(wait), ..claim });
+        (!is_called).then_some(claim.need)
+    }
+
+    /// Admits a transfer, or puts it into the queue. It must then drop what it holds.
+    pub(super) fn admit(
+        &mut self,
+        replica: u64,
+        Request { transfer, need, is_complete, took }: Request,
+        fill: Fill,
+        now: Instant,
+    ) -> bool {
+        self.expire(now);
+        let claim = Claim { need, ..self.claim(replica, now) };
+        let fits = self.fits(replica, claim, fill);
+        let is_last_resort = !fits && self.is_last_resort(replica, claim, fill, now);
+        let is_admitted = fits || is_last_resort;
+
+        if is_admitted {
+            let stage = Stage::Running { transfer, is_complete };
+            self.claims.insert(replica, Claim { stage, is_last_resort, ..claim });
+        } else {
+            self.enqueue(replica, claim, RECOUNT_EVERY.max(took * RECOUNT_SHARE), now);
+        }
+        is_admitted
+    }
+
+    /// Notes that an item takes so many bytes. Returns false if its transfer must give way.
+    pub(super) fn take(&mut self, replica: u64, bytes: u64, fill: Fill) -> bool {
+        let Some(claim) = self.claims.get_mut(&replica) else { return false };
+        if bytes > fill.room() || is_pressed(*claim, fill) {
+            // The sender's data may have grown since its manifest.
+            claim.need.missing = claim.need.missing.max(bytes);
+            return false;
+        }
+        claim.need.missing = claim.need.missing.saturating_sub(bytes);
+        claim.need.held += bytes;
+        true
+    }
+
+    /// Notes that all items have arrived. Raft may install them at any moment, and can not take
+    /// that back, so the transfer gives way no more.
+    pub(super) fn complete(&mut self, replica: u64) {
+        if let Some(Claim { stage: Stage::Running { is_complete, .. }, need, .. }) =
+            self.claims.get_mut(&replica)
+        {
+            (*is_complete, need.missing) = (true, 0);
+        }
+    }
+
+    /// Notes that nothing more comes of a transfer.
+    pub(super) fn interrupt(&mut self, replica: u64, ended: u64, now: Instant) {
+        if let Some(claim) = self.claims.get_mut(&replica)
+            && matches!(claim.stage, Stage::Running { transfer, .. } if transfer == ended)
+        {
+            claim.stage = Stage::Interrupted(now);
+        }
+    }
+
+    /// Notes data of a transfer that was not admitted by this process.
+    pub(super) fn note_leftovers(&mut self, replica: u64, need: Need, now: Instant) {
+        let claim = self.claim(replica, now);
+        self.claims.insert(replica, Claim { need, stage: Stage::Interrupted(now), ..claim });
+    }
+
+    /// Whether a replica must drop what has arrived.
+    pub(super) fn must_give_way(&mut self, replica: u64, fill: Fill, now: Instant) -> bool {
+        self.expire(now);
+        let Some(claim) = self.claims.get(&replica).copied() else { return false };
+        match claim.stage {
+            Stage::Waiting(_) | Stage::Running { is_complete: true, .. } => false,
+            Stage::Running { .. } => is_pressed(claim, fill),
+            Stage::Interrupted(since) => {
+                let is_in_the_way = fill.is_critical() || self.has_queue(now);
+                is_pressed(claim, fill)
+                    || since + if is_in_the_way { RESUME_WAIT } else { ABANDONED_AFTER } <= now
+            }
+        }
+    }
+
+    /// Notes that a replica has dropped what had arrived. A running transfer keeps its place.
+    pub(super) fn give_way(&mut self, replica: u64, now: Instant) {
+        if let Some(claim) = self.claims.remove(&replica)
+            && matches!(claim.stage, Stage::Running { .. })
+        {
+            self.enqueue(replica, claim, RECOUNT_EVERY, now);
+        }
+    }
+
+    /// Forgets the transfer of a replica.
+    pub(super) fn remove(&mut self, replica: u64) {
+        self.claims.remove(&replica);
+    }
+
+    /// Whether a replica's transfer is running or interrupted.
+    pub(super) fn is_admitted(&self, replica: u64) -> bool {
+        self.claims.get(&replica).is_some_and(|claim| !matches!(claim.stage, Stage::Waiting(_)))
+    }
+
+    /// Whether any transfer waits.
+    pub(super) fn has_queue(&self, now: Instant) -> bool {
+        self.claims.keys().any(|replica| self.space(*replica, now).awaited > 0)
+    }
+
+    /// What a replica reports.
+    pub(super) fn space(&self, replica: u64, now: Instant) -> TransferSpace {
+        let Some(Claim { need, stage, .. }) = self.claims.get(&replica) else {
+            return TransferSpace::default();
+        };
+        match stage {
+            Stage::Waiting(wait) if wait.expires <= now => TransferSpace::default(),
+            Stage::Waiting(wait) => TransferSpace {
+                held: 0,
+                awaited: need.missing,
+                never_fits: wait.is_too_large_for(FREEING_WAIT, now),
+            },
+            _ => TransferSpace { held: need.held, ..TransferSpace::default() },
+        }
+    }
+
+    /// The claim of a replica, or one at the end of the queue.
+    fn claim(&mut self, replica: u64, now: Instant) -> Claim {
+        self.places += 1;
+        self.claims.get(&replica).copied().unwrap_or(Claim {
+            place: self.places,
+            need: Need::default(),
+            stage: Stage::Interrupted(now),
+            is_last_resort: false,
+        })
+    }
+
+    fn enqueue(&mut self, replica: u64, claim: Claim, recount_after: Duration, now: Instant) {
+        let too_large_since =
+            if let Stage::Waiting(wait) = claim.stage { wait.too_large_since } else { None };
+        let wait =
+            Wait { expires: now + ASK_LIMIT, recount_at: now + recount_after, too_large_since };
+        let (need, stage) = (claim.need.emptied(), Stage::Waiting(wait));
+        self.claims.insert(replica, Claim { need, stage, is_last_resort: false, ..claim });
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.claims
+            .retain(|_, it| !matches!(it.stage, Stage::Waiting(wait) if wait.expires <= now));
+    }
+
+    fn others(&self, replica: u64) -> impl Iterator<Item = &Claim> {
+        self.claims.iter().filter(move |(other, _)| **other != replica).map(|(_, claim)| claim)
+    }
+
+    /// The fill after the transfers of all other replicas have ended.
+    fn settled(&self, replica: u64, fill: Fill) -> Fill {
+        let after = |used: u64, Claim { need, stage, .. }: &Claim| match stage {
+            Stage::Waiting(_) => used,
+            Stage::Running { .. } => (used + need.missing).saturating_sub(need.replaced),
+            Stage::Interrupted(_) => used.saturating_sub(need.held),
+        };
+        Fill { used: self.others(replica).fold(fill.used, after), ..fill }
+    }
+
+    fn fits(&self, replica: u64, claim: Claim, fill: Fill) -> bool {
+        let settled = self.settled(replica, fill);
+        // One that goes on after an interruption has had its turn.
+        let is_ahead = |other: &&Claim| {
+            !matches!(other.stage, Stage::Waiting(_))
+                || (claim.need.held == 0 && other.place < claim.place && other.need.fits(settled))
+        };
+
+        let (mut missing, mut is_temporary) = (claim.need.missing, claim.need.is_temporary());
+        for other in self.others(replica).filter(is_ahead) {
+            missing += other.need.missing;
+            // Beyond their limit they would have to give way.
+            is_temporary |= other.need.is_temporary();
+        }
+        claim.need.missing == 0 || missing <= room(fill, is_temporary)
+    }
+
+    fn is_last_resort(&self, replica: u64, claim: Claim, fill: Fill, now: Instant) -> bool {
+        let is_overdue = match claim.stage {
+            Stage::Waiting(wait) => wait.is_too_large_for(REPLACEMENT_WAIT, now),
+            _ => claim.is_last_resort,
+        };
+        let is_alone = self.others(replica).all(|other| matches!(other.stage, Stage::Waiting(_)));
+        is_overdue && is_alone && claim.need.missing < fill.room()
+    }
+}
+
+/// Whether guests need the space that a transfer holds for a while.
+fn is_pressed(claim: Claim, fill: Fill) -> bool {
+    if claim.is_last_resort {
+        fill.room() <= claim.need.missing
+    } else {
+        claim.need.is_temporary() && fill.is_critical()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(used: u64) -> Fill {
+        Fill { used, limit: 1000 }
+    }
+
+    fn request(missing: u64, replaced: u64) -> Request {
+        let need = Need { missing, held: 0, replaced };
+        Request { transfer: 1, need, is_complete: false, took: Duration::ZERO }
+    }
+
+    #[test]
+    fn small_transfers_do_not_overtake_a_large_one_that_needs_their_room() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!(ledger.admit(1, request(200, 200), fill(600), now));
+        assert!(!ledger.admit(2, request(300, 300), fill(600), now));
+        assert!(
+            !ledger.admit(3, request(100, 100), fill(600), now),
+            "it would fit beside the first"
+        );
+
+        assert!(ledger.take(1, 200, fill(600)));
+        assert!(ledger.ask(2, fill(800), now).is_some());
+        assert!(!ledger.space(2, now + FREEING_WAIT).never_fits, "the first gives its room back");
+
+        ledger.remove(1);
+        assert!(ledger.ask(3, fill(600), now).is_some());
+        assert_eq!(ledger.ask(2, fill(600), now), None);
+        assert!(ledger.admit(2, request(300, 300), fill(600), now));
+    }
+
+    #[test]
+    fn a_sender_that_asks_no_more_holds_up_nobody() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!(!ledger.admit(1, request(300, 300), fill(900), now));
+        assert!(!ledger.admit(2, request(100, 100), fill(600), now));
+        assert!(ledger.admit(2, request(100, 100), fill(600), now + ASK_LIMIT));
+    }
+
+    #[test]
+    fn only_lasting_data_may_go_up_to_the_limit_of_guests() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!(!ledger.admit(1, request(100, 100), fill(900), now));
+        assert!(ledger.admit(2, request(100, 0), fill(900), now));
+        assert!(ledger.take(2, 90, fill(900)));
+        assert!(!ledger.must_give_way(2, fill(990), now));
+        assert!(!ledger.take(2, 10, fill(995)), "guests have taken its room");
+    }
+
+    #[test]
+    fn a_need_that_is_too_large_is_reported_counted_again_and_at_last_admitted() {
+        let (mut ledger, start) = (Ledger::default(), Instant::now());
+        assert!(!ledger.admit(1, request(80, 80), fill(900), start));
+        assert!(ledger.ask(1, fill(900), start).is_some());
+        assert!(!ledger.space(1, start).never_fits);
+        let reported = TransferSpace { held: 0, awaited: 80, never_fits: true };
+        assert_eq!(ledger.space(1, start + FREEING_WAIT), reported);
+
+        let later = start + RECOUNT_EVERY;
+        assert_eq!(ledger.ask(1, fill(900), later), None);
+        assert!(!ledger.admit(1, request(80, 80), fill(900), later));
+        assert!(ledger.ask(1, fill(900), later).is_some());
+        assert_eq!(ledger.space(1, later), reported);
+
+        let last = start + REPLACEMENT_WAIT;
+        assert_eq!(ledger.ask(1, fill(900), later + RECOUNT_EVERY), None);
+        assert!(ledger.admit(1, request(80, 80), fill(900), last));
+        assert!(ledger.take(1, 70, fill(900)));
+        assert_eq!([970, 990].map(|used| ledger.must_give_way(1, fill(used), last)), [false, true]);
+    }
+
+    #[test]
+    fn a_transfer_gives_way_to_guests_unless_raft_may_be_installing_it() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!(ledger.admit(1, request(50, 50), fill(900), now));
+        assert_eq!([950, 951].map(|used| ledger.must_give_way(1, fill(used), now)), [false, true]);
+        ledger.complete(1);
+        assert!(!ledger.must_give_way(1, fill(1000), now));
+        ledger.interrupt(1, 1, now);
+        assert!(ledger.must_give_way(1, fill(1000), now));
+    }
+
+    #[test]
+    fn an_interrupted_transfer_is_dropped_soon_only_if_it_is_in_the_way() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!(ledger.admit(1, request(300, 300), fill(600), now));
+        ledger.interrupt(1, 1, now);
+        assert!(!ledger.must_give_way(1, fill(600), now + RESUME_WAIT));
+        assert!(ledger.must_give_way(1, fill(600), now + ABANDONED_AFTER));
+
+        assert!(!ledger.admit(2, request(300, 300), fill(600), now));
+        assert!(!ledger.must_give_way(1, fill(600), now));
+        assert!(ledger.must_give_way(1, fill(600), now + RESUME_WAIT));
+    }
+}
