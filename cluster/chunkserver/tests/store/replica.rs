@@ -192,7 +192,14 @@ impl Replica {
     /// Begins to send a replica transfer, as raft does.
     pub(crate) fn source(&self) -> (Checkpoint, Box<dyn SnapshotSource>) {
         let applied = position(self.applied);
-        match self.machine.exact_source(applied) {
+        // It only yields, and waits for nothing.
+        let mut capture = self.machine.exact_source(applied);
+        let exact = loop {
+            if let Some(exact) = futures_util::FutureExt::now_or_never(&mut capture) {
+                break exact;
+            }
+        };
+        match exact {
             Some(source) => {
                 (Checkpoint { position: Some(applied), membership: Bytes::new() }, source)
             }

@@ -144,7 +144,12 @@ impl Copyset {
         if slabs.needs_pieces(priority, lasting) {
             return Ok(Admission::InPieces);
         }
-        match slabs.reserve_for(priority, slots) {
+        let reserved = slabs.reserve_for(priority, slots);
+        if reserved.is_err() && need.passing > 0 && slabs.full() {
+            // A transfer that this replica sends may be what holds the parts.
+            self.shared.write_waits.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
+        match reserved {
             Ok(reservation) => {
                 self.note_reserve_taken(command, priority, facts, lasting);
                 Ok(Admission::Whole(Some(reservation)))
