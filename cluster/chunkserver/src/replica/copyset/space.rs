@@ -141,7 +141,8 @@ impl Copyset {
         }
 
         let slabs = &store.disk().slabs;
-        if slabs.needs_pieces(priority, lasting) {
+        // Passing slots count too, or they would get a change refused whose lasting ones fit.
+        if lasting > 0 && slabs.needs_pieces(priority, slots) {
             return Ok(Admission::InPieces);
         }
         let reserved = slabs.reserve_for(priority, slots);
