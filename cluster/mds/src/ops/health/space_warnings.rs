@@ -90,7 +90,8 @@ pub(super) fn warn_of_no_room(condition: &mut Condition, scene: &Scene, survey: 
         };
         let text = format!(
             "{} no room to catch up beside the old data in {} copysets, so these replicas are \
-             replaced one at a time: keep the other chunkservers running",
+             replaced one at a time, while their other members are a quorum: keep the other \
+             chunkservers running",
             have(&replaced),
             survey.count(waits)
         );

@@ -95,8 +95,13 @@ impl Shortage {
             .filter_map(|id| disks.get(&id).map(|disk| (id, disk.excess)))
             .find(|(_, excess)| *excess > 0);
 
+        // Nothing is rebuilt for a chunkserver in maintenance.
+        let is_expected_back = |id: ChunkserverId| {
+            trouble(id) != Some(Trouble::Gone) && !scene.maintained_for(id).is_zero()
+        };
         let leaves = |id: ChunkserverId| {
-            trouble(id).is_some_and(Trouble::is_absence) || too_small.is_some_and(|it| it.0 == id)
+            (trouble(id).is_some_and(Trouble::is_absence) && !is_expected_back(id))
+                || too_small.is_some_and(|it| it.0 == id)
         };
         let staying = health.members.iter().filter(|id| !leaves(**id));
         let staying = Vec::from_iter(staying.filter_map(|id| scene.state.chunkserver(*id)));

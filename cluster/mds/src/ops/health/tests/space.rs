@@ -97,6 +97,11 @@ fn no_rebuild_is_promised_on_a_disk_that_is_too_small() {
     lab.says(now, "chunkserver 4 has no room to rebuild 1 copysets, 10 MiB must be freed");
     lab.hear(4, empty(76), now);
     lab.says(now, "or they are rebuilt in 9 min");
+
+    lab.hear(4, empty(66), now);
+    let (chunkservers, until_ms) = (Members(vec![id(3)]), START_MS + 720_000);
+    lab.decide(Decision::Maintain { chunkservers, now_ms: START_MS, until_ms });
+    assert!(!lab.told(now).1.contains(&"no_room"), "maintenance needs no rebuild");
 }
 
 #[test]
