@@ -216,10 +216,10 @@ impl Snapshots {
 
     /// Whether the end of a hidden snapshot may free space. One whose volume has not grown since the
     /// cut has nothing that a guest has overwritten. Takes the lock of the topology.
-    pub(crate) fn may_hold_space(&self, state: &MetaState, id: SnapshotId) -> bool {
+    pub(crate) fn may_hold_space(&self, id: SnapshotId) -> bool {
         let stored = self.context.topology().bytes_of_volume(id.volume);
         let least = self.least_stored.lock().get(&id).copied();
-        stored > least.filter(|_| state.volume(id.volume).is_some()).unwrap_or(0)
+        stored > least.unwrap_or(0)
     }
 
     /// Ends the lease of a reader.

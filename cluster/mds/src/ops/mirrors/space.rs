@@ -68,7 +68,7 @@ fn gives_up(leadership: &Leadership, state: &MetaState, mirror: &Mirror, now: In
     let kept = mirror.point.iter().chain(&mirror.pending).filter(|it| !it.is_given_up);
     let mut snapshots = kept.flat_map(|point| mirror.snapshots(point));
     let gives_way = room.guests == 0
-        || room.is_critical && snapshots.any(|id| leadership.snapshots.may_hold_space(state, id));
+        || room.is_critical && snapshots.any(|id| leadership.snapshots.may_hold_space(id));
     if gives_way {
         let why = why_none(context, state, mirror);
         context.mirrors().of(mirror.id).shortage =

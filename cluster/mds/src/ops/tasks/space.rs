@@ -137,10 +137,11 @@ impl Tasks {
     }
 
     /// Why a backup must give up its snapshot, if it must. One that has a name is its user's.
+    /// That of a deleted volume does not grow, and may be the last copy of its data.
     fn why_in_the_way(&self, state: &MetaState, id: RowId, task: &Task) -> Option<String> {
         let snapshot = task.work.backup()?.snapshot();
         state.snapshots().get(snapshot).filter(|row| row.stage == SnapshotStage::Hidden)?;
-        let volume = state.owner(snapshot.volume)?;
+        let volume = state.volume(snapshot.volume)?;
         let room = room::of_volume(&self.context, state, volume);
         if !room.is_nearly_full {
             return None;
@@ -152,7 +153,7 @@ impl Tasks {
             return None;
         }
 
-        let holds_space = self.snapshots.may_hold_space(state, snapshot);
+        let holds_space = self.snapshots.may_hold_space(snapshot);
         let is_in_the_way = if self.is_stuck(state, id, task) {
             holds_space || room.guests == 0
         } else {

@@ -95,3 +95,16 @@ async fn a_backup_gives_up_a_snapshot_that_holds_the_last_of_the_space() {
     lab.await_warning("given up its hidden snapshot").await;
     assert_eq!(lab.task(attempt.task).await.state, "failed");
 }
+
+#[tokio::test]
+async fn the_backup_of_a_deleted_volume_goes_on_at_any_fill() {
+    let mut lab = Lab::new().await;
+    lab.fill(96 * GIB).await;
+    lab.back_up("").await;
+    let (attempt, _) = lab.take(1).await;
+    lab.base.delete("a", false).await.unwrap();
+
+    // This takes two ticks.
+    assert!(lab.gives_out_nothing().await);
+    assert_eq!(lab.task(attempt.task).await.state, "running");
+}
