@@ -13,6 +13,7 @@ use spline_metadata::command::Command;
 use spline_metadata::command::pools::TrashCommand;
 use spline_metadata::refusal::Refusal;
 use spline_metadata::trash::not_in_trash;
+use spline_scheduler::room::Room;
 use spline_scheduler::trash_purge::{self, Pass};
 use spline_types::space::BACKGROUND_PERCENT;
 use spline_types::{PoolName, VolumeId, VolumeName};
@@ -101,11 +102,21 @@ impl Trash {
         Ok((self.volumes.complete(rows), has_more))
     }
 
-    /// The pools whose trash may be purged at once.
-    pub(crate) fn nearly_full_pools(&self) -> Vec<PoolName> {
-        let (context, now) = (&self.context, Instant::now());
-        let find = |state: &_| trash_purge::nearly_full_pools(state, &context.topology(), now);
-        context.meta_log.peek(find)
+    /// The pools whose trash may be purged at once. For a caller who asks about a living volume,
+    /// also the pool of that volume if its tenant is nearly full.
+    pub(crate) fn nearly_full_pools(&self, name: Option<&VolumeName>) -> Vec<PoolName> {
+        self.context.meta_log.peek(|state| {
+            let topology = self.context.topology();
+            let mut pools = trash_purge::nearly_full_pools(state, &topology, Instant::now());
+
+            let volume = name.and_then(|name| state.volume_named(name));
+            if let Some(volume) = volume
+                && Room::of_tenant(state, &topology, volume.id.tenant()).is_nearly_full
+            {
+                pools.push(state.pools().get(volume.attributes.pool).name.clone());
+            }
+            pools
+        })
     }
 
     /// Takes a volume out, by default under the name that it had. Succeeds also if an earlier call
