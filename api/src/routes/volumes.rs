@@ -295,16 +295,25 @@ async fn rename_volume(
     Ok(Json(mds.rename(&name, &parsed(&new.name)?, false).await?))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Flattening {
+    /// Begin even if it may not fit. It pauses when the pool or the tenant is nearly full.
+    #[serde(default)]
+    force: bool,
+}
+
 /// Copy into a clone what it still reads from its parent or backup
-#[utoipa::path(post, path = "/volumes/{volume}/flatten", responses(
+#[utoipa::path(post, path = "/volumes/{volume}/flatten", params(Flattening), responses(
     (status = 202, description = "A task does it", body = Task),
     (status = 204, description = "It has no parent"),
 ))]
 async fn flatten_volume(
     Extension(mds): Mds,
     Target(name): Target<VolumeName>,
+    Query(how): Query<Flattening>,
 ) -> Result<Response, Problem> {
-    Ok(match mds.flatten(&name).await? {
+    Ok(match mds.flatten_with(&name, how.force).await? {
         Some(task) => (StatusCode::ACCEPTED, Json(task)).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })
