@@ -10,6 +10,7 @@ use crate::storage::{StorageError, joined};
 use spline_files::Span;
 use spline_process::clock::Moment;
 use spline_tree::RowError;
+use spline_types::Fault;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -100,7 +101,9 @@ async fn round(shared: &Shared, is_awaited: bool) -> Result<bool, StorageError> 
 async fn widen(shared: &Shared, spans: &[Span]) -> Result<Vec<Span>, StorageError> {
     let mut wide = Vec::new();
     for step in spans.chunks(STEP_RANGES) {
-        shared.until(|engine| engine.may_maintain() || engine.store.is_commit_refused()).await;
+        // A commit may be waiting for these spans, or a checkpoint that leaves no room for changes.
+        let is_refused = |engine: &Engine| engine.store.io().refusal() == Some(Fault::NoSpace);
+        shared.until(|engine| engine.may_maintain() || is_refused(engine)).await;
         wide.extend(shared.update(|engine| {
             if engine.may_maintain() {
                 engine.maintain(|tree| tree.widen_retired(step))

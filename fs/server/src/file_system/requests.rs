@@ -21,6 +21,8 @@ use std::time::Duration;
 const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
 /// The same while a mount is silent, once all has been freed that needs no answer from it.
 const SILENT_WAIT_LIMIT: Duration = Duration::from_secs(4);
+/// The same while mounts have grants, which they give back after 5 s without a direct write.
+const GRANT_WAIT_LIMIT: Duration = Duration::from_secs(8);
 /// Longest wait of a change for the tier to make room.
 const UPLOAD_WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// The lease on a listing of a directory in which another mount is at work. It is enough for
@@ -165,7 +167,8 @@ impl Execution<'_> {
                 let is_final = errno == Errno::QuotaExceeded
                     && wait.is_none()
                     && !self.engine.tree().may_quota_shrink(&touched)?;
-                if !is_final && let Some(outcome) = self.overcome(errno, blocker, wait) {
+                let change = &request.change;
+                if !is_final && let Some(outcome) = self.overcome(change, errno, blocker, wait) {
                     return Ok(outcome);
                 }
                 if errno == Errno::NoSpace && self.engine.store.pool.is_full() {
@@ -232,6 +235,7 @@ impl Execution<'_> {
     /// Removes the reason of a refusal, or waits for that, if possible.
     fn overcome(
         &mut self,
+        change: &Change,
         errno: Errno,
         blocker: Option<MountId>,
         wait: &mut Option<WaitForSpace>,
@@ -244,7 +248,10 @@ impl Execution<'_> {
             if wait.is_for_uploads {
                 wait.pass = pass;
             }
-            let is_volume_full = errno == Errno::NoSpace && !engine.store.pool.is_full();
+            // An allocation takes no blocks, and counts grants and retired blocks as free.
+            let is_allocation = matches!(change, Change::Fallocate(call) if !call.punches);
+            let is_pool_full = engine.store.pool.is_full();
+            let is_volume_full = errno == Errno::NoSpace && !is_pool_full && !is_allocation;
             wait.is_for_uploads = is_volume_full
                 && self.now < wait.since + UPLOAD_WAIT_LIMIT
                 && engine.can_tier_make_room();
@@ -257,7 +264,10 @@ impl Execution<'_> {
             let awaits_fence = is_volume_full && engine.lending.has_failed;
             let is_in_vain =
                 has_passed && !awaits_fence && self.now > wait.since + SPACE_WAIT_LIMIT;
-            let is_hindered = !awaits_fence && engine.has_silent_mount();
+            let awaits_grants = is_volume_full
+                && self.now < wait.since + GRANT_WAIT_LIMIT
+                && engine.tree().has_grants();
+            let is_hindered = !awaits_fence && !awaits_grants && engine.has_silent_mount();
             let last_pass =
                 if is_hindered { engine.cleaning.ended } else { engine.cleaning.completed };
             if last_pass >= wait.pass || is_in_vain {
@@ -268,7 +278,7 @@ impl Execution<'_> {
                 return (is_expected && !is_late).then_some(Outcome::Blocked);
             }
             engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);
-            if errno == Errno::NoSpace {
+            if is_volume_full || (errno == Errno::NoSpace && is_pool_full) {
                 engine.cleaning.must_free = engine.cleaning.must_free.max(wait.pass);
             }
             return Some(Outcome::Blocked);

@@ -172,6 +172,19 @@ async fn direct_overwrites_never_fill_the_pool_with_garbage() {
 }
 
 #[tokio::test]
+async fn an_allocation_that_can_not_fit_waits_for_no_grant() {
+    let server = crate::lending::start().await;
+    let mut mount = server.mount(1).await;
+    let ino = mount.file_of("a", 0).await;
+    mount.grant().await.unwrap();
+
+    let call = Fallocate { ino, offset: 0, length: 2 * SIZE, punches: false, keeps_size: true };
+    // Half of what a write would wait for the grant.
+    let refused = timeout(Duration::from_secs(22), mount.change(Change::Fallocate(call))).await;
+    assert_eq!(refused.expect("is answered"), Err(Errno::NoSpace));
+}
+
+#[tokio::test]
 async fn a_silent_mount_holds_up_no_refusal_until_its_eviction() {
     let server = Server::format(SIZE).await;
     let (mut mount, _silent) = (server.mount(1).await, server.mount(2).await);
