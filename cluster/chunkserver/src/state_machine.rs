@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 use transfer::receiver::{IncomingChunks, IncomingMaps};
-use transfer::{Account, Admission, DamagedPiece, Pins, Sink, Source, StagedTransfer};
+use transfer::{Account, DamagedPiece, Pins, Sink, Source, StagedTransfer, TransferAdmission};
 
 /// How often to try again while the machine lacks something.
 const SHORT_RETRY: Duration = Duration::from_millis(500);
@@ -203,7 +203,7 @@ impl Shared {
 
     /// Makes its transfers share the room of the disk with those of other replicas.
     #[must_use]
-    pub fn with_admission(self, admission: Arc<Admission>) -> Self {
+    pub fn with_admission(self, admission: Arc<TransferAdmission>) -> Self {
         Self { account: Account::new(admission), ..self }
     }
 

@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, node_of};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
-use crate::state_machine::transfer::{Admission, supervise};
+use crate::state_machine::transfer::{TransferAdmission, supervise};
 use crate::state_machine::{CopysetMachine, ReplicaFiles, Shared};
 use crate::store::Disk;
 use crate::store::chunk_map::Slot;
@@ -55,7 +55,7 @@ pub struct Copysets {
     disk: Arc<Disk>,
     server: Arc<ServerState>,
     metrics: Arc<Metrics>,
-    admission: Arc<Admission>,
+    admission: Arc<TransferAdmission>,
     dir: PathBuf,
     /// The id of this server.
     id: ChunkserverId,
@@ -410,7 +410,7 @@ impl Copysets {
     }
 
     /// What admits the transfers to its replicas.
-    pub fn admission(&self) -> &Admission {
+    pub fn admission(&self) -> &TransferAdmission {
         &self.admission
     }
 

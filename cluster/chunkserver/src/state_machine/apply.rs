@@ -23,10 +23,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The rollback of a chunk names all slots of a map, which takes as long as a visit to so many
-/// maps.
-const ROLLBACK_COST: usize = 8;
-
 /// The outer error stops the replica. The inner one is the answer, which is equal on all replicas.
 type ApplyResult = io::Result<Result<(), Fault>>;
 
@@ -219,7 +215,7 @@ impl CopysetMachine {
             if self.shared.store.roll_back(chunk, snapshot, now) {
                 self.shared.freshness().note(chunk, ChunkRange::whole(), index);
             }
-            steps.visited(ROLLBACK_COST).await;
+            steps.visited_slots().await;
         }
         self.shared.metrics.rollbacks.inc();
         self.shared.freed.notify_one();

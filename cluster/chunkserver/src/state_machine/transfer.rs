@@ -21,11 +21,10 @@ mod pins;
 pub mod receiver;
 mod sender;
 mod shared_slots;
-mod steps;
 mod supervision;
 
 pub(super) use admission::Account;
-pub use admission::Admission;
+pub use admission::TransferAdmission;
 pub(super) use pins::Pins;
 pub use sender::{DamagedPiece, RepairOutcome, Source};
 pub use supervision::supervise;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Admits the transfers to all replicas of one disk.
 #[derive(Default)]
-pub struct Admission {
+pub struct TransferAdmission {
     ledger: Mutex<Ledger>,
     accounts: AtomicU64,
     pub(super) waits: Counter,
@@ -21,7 +21,7 @@ pub struct Admission {
     pub(super) unpinned: Counter,
 }
 
-impl Admission {
+impl TransferAdmission {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");
@@ -43,16 +43,16 @@ impl Admission {
     }
 }
 
-/// One replica's part in the [`Admission`] of its disk.
+/// One replica's part in the [`TransferAdmission`] of its disk.
 #[derive(Clone)]
 pub(crate) struct Account {
-    pub(super) admission: Arc<Admission>,
+    pub(super) admission: Arc<TransferAdmission>,
     /// Not the copyset's id: a replica may end after the one that replaces it has begun.
     pub(super) number: u64,
 }
 
 impl Account {
-    pub(crate) fn new(admission: Arc<Admission>) -> Self {
+    pub(crate) fn new(admission: Arc<TransferAdmission>) -> Self {
         Self { number: admission.accounts.fetch_add(1, Ordering::Relaxed), admission }
     }
 

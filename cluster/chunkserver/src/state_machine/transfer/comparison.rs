@@ -6,10 +6,10 @@ use super::ledger::Need;
 use super::manifest::{Entry, Manifest, PIECE_PARTS, parts_by_piece};
 use super::receiver::IncomingChunks;
 use super::shared_slots::{Loan, Recipe, extended};
-use super::steps::Steps;
 use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::chunk_map::{Map, PARTS, Slot};
+use crate::store::chunk_store::Steps;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{Chunk, ChunkStore, MapId, StoreError};
 use spline_types::Level;
@@ -89,7 +89,7 @@ pub(super) async fn compare(
             difference.add(number, entry, missing, &shared.store);
         }
         listed.insert(entry.id);
-        steps.advance().await;
+        steps.visited_slots().await;
     }
     incoming.keep_only(&listed, &shared.store).await;
     Ok(difference)
@@ -101,7 +101,7 @@ pub(super) async fn count_slots(store: &ChunkStore, incoming: &IncomingChunks) -
     let mut steps = Steps::default();
     for id in store.keys().into_iter().chain(incoming.keys()) {
         if chunks.insert(id.chunk) {
-            steps.advance().await;
+            steps.visited_slots().await;
         }
     }
 
@@ -121,7 +121,7 @@ async fn slots_of(maps: Vec<Arc<Chunk>>, steps: &mut Steps) -> HashSet<Slot> {
     let mut slots = HashSet::new();
     for chunk in maps {
         slots.extend(chunk.map().slots().map(|(_, slot)| slot));
-        steps.advance().await;
+        steps.visited_slots().await;
     }
     slots
 }

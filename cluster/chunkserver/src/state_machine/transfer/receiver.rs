@@ -15,10 +15,10 @@
 //! the checkpoint | crc32c u32.
 
 use super::shared_slots::Loan;
-use super::steps::Steps;
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::{checked, put_maps, put_position, take_maps, take_position};
 use crate::store::checksum::crc32c;
+use crate::store::chunk_store::Steps;
 use crate::store::slot_io::Page;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
@@ -228,7 +228,7 @@ impl IncomingChunks {
             {
                 self.loans.remove(&id);
                 store.drop_spare(&chunk);
-                steps.advance().await;
+                steps.visited_slots().await;
             }
         }
     }
@@ -272,7 +272,7 @@ impl IncomingChunks {
                 let own = map.layout(loan.part).only(!loan.blocks);
                 Arc::make_mut(map).set(loan.part, own);
             }
-            steps.advance().await;
+            steps.visited_slots().await;
         }
 
         self.has_file = true;
@@ -295,7 +295,7 @@ impl IncomingChunks {
             let map = chunk.map();
             pages.extend(map.slots().map(|(_, slot)| Page::of(slot)));
             maps.insert(*id, map);
-            steps.advance().await;
+            steps.visited_slots().await;
         }
         store.disk().io.persist(&pages).await?;
         Ok(maps)

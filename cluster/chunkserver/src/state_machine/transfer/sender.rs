@@ -15,13 +15,13 @@ use super::invalid;
 use super::manifest::{Entry, Manifest, encode_item, parts_by_piece};
 use super::pins::{Pins, SlotPins};
 use super::shared_slots::{Recipe, Shares};
-use super::steps::Steps;
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::Meta;
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use crate::store::chunk_map::{Map, Slot};
+use crate::store::chunk_store::Steps;
 use crate::store::{Chunk, MapId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -110,7 +110,7 @@ impl Source {
         for family in families {
             source.add(family);
             for _ in family {
-                steps.advance().await;
+                steps.visited_slots().await;
             }
         }
         Some(source)
@@ -240,7 +240,7 @@ impl ChunkCapture {
                 let (mut shares, mut steps) = (Shares::new(level), Steps::default());
                 for map in maps {
                     shares.add(&map);
-                    steps.advance().await;
+                    steps.visited_slots().await;
                 }
 
                 let content = |(key, (share, recipe))| {

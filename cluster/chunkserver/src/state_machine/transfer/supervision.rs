@@ -7,8 +7,8 @@
 use super::comparison::count_slots;
 use super::pins::Pins;
 use super::receiver::IncomingChunks;
-use super::steps::Steps;
 use crate::state_machine::Shared;
+use crate::store::chunk_store::Steps;
 use crate::store::slab::SLOT_BYTES;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -123,7 +123,7 @@ async fn holds_too_much(shared: &Shared, pins: &Pins) -> bool {
     let (mut slots, mut steps) = (0, Steps::default());
     for chunk in pins.all() {
         slots += chunk.upgrade().map_or(0, |chunk| chunk.count_unshared()) as u64;
-        steps.advance().await;
+        steps.visited_slots().await;
     }
     slots * SLOT_BYTES > fill.room()
 }

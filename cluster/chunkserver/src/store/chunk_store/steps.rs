@@ -6,6 +6,8 @@
 /// millisecond: a guest's write needs several turns of the thread, and each copyset may take a step
 /// in each turn.
 pub(super) const STEP_MAPS: usize = 256;
+/// Going through all slots of a map takes as long as a visit to so many maps.
+const SLOTS_COST: usize = 8;
 
 /// Counts the maps of the current step.
 #[derive(Default)]
@@ -21,5 +23,10 @@ impl Steps {
             self.visited = 0;
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Notes that all slots of one map were visited, and yields if that ends a step.
+    pub(crate) async fn visited_slots(&mut self) {
+        self.visited(SLOTS_COST).await;
     }
 }
