@@ -293,7 +293,7 @@ impl Chunk {
 
     /// Ends the use of the chunk. Returns its slots, each with the name that the chunk had for it.
     pub fn remove(&self) -> Vec<Slot> {
-        let mut state = self.exclusive();
+        let mut state = self.exclusive_unnoted();
         self.note_release();
         state.summary = None;
         state.doubtful.clear();
@@ -344,7 +344,7 @@ impl Chunk {
     /// If the checksums can not be read.
     pub async fn summary(&self) -> Result<Summary, StoreError> {
         let summary = || {
-            let mut state = self.exclusive();
+            let mut state = self.exclusive_unnoted();
             if let Some(summary) = state.summary {
                 return Ok(summary);
             }
@@ -409,14 +409,20 @@ impl Chunk {
 
     /// Returns the map for a checkpoint. Its next change is noted for the one after.
     pub(super) fn capture(&self) -> Arc<Map> {
-        let mut state = self.state.write().expect("no panic under the lock");
+        let mut state = self.exclusive_unnoted();
         state.is_noted = false;
         Arc::clone(&state.map)
     }
 
+    /// For what no checkpoint records. Scrubs and transfers do that to all maps, which the next
+    /// checkpoint would otherwise capture in one step.
+    fn exclusive_unnoted(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().expect("no panic under the lock")
+    }
+
     /// Every change takes this lock, so no checkpoint misses one.
     fn exclusive(&self) -> RwLockWriteGuard<'_, State> {
-        let mut state = self.state.write().expect("no panic under the lock");
+        let mut state = self.exclusive_unnoted();
         if !std::mem::replace(&mut state.is_noted, true) {
             self.changes.maps.note_uncaptured(self.key());
         }

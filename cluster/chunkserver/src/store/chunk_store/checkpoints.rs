@@ -18,6 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+/// A detached map counts as the most slots that it can have, two for each part. With too low a
+/// count, a full disk would refuse writes for which the next checkpoint makes room.
+const MAP_SLOTS_MAX: usize = 2 * PARTS;
+
 /// The durable checkpoint, and those that have begun since. These may never end, so a later one
 /// does their work too.
 #[derive(Default)]
@@ -138,7 +142,7 @@ impl UnsyncedChanges {
         for (_, DetachedMaps { volumes, maps }) in detached {
             for map in volumes.into_iter().flat_map(VolumeMaps::into_maps).chain(maps) {
                 free(&self.disk, map);
-                slabs.note_ending(0, 1);
+                slabs.note_ending(0, MAP_SLOTS_MAX);
             }
         }
     }
@@ -190,15 +194,17 @@ impl ChunkStore {
     }
 
     /// Replaces all chunks, because a checkpoint that has only the new ones is durable. Takes time
-    /// for each map.
+    /// for each map, but not under a lock for which the IO thread may wait.
     pub fn replace(&self, chunks: BTreeMap<MapId, Arc<Chunk>>) {
-        let still = self.still();
-        drop(self.changes.maps.take_uncaptured());
         let maps: Arc<Maps> =
             Arc::new(chunks.iter().map(|(id, chunk)| (*id, chunk.capture())).collect());
-        for (id, _) in chunks.iter().filter(|(_, chunk)| chunk.has_doubts()) {
-            self.changes.maps.note_uncaptured(*id);
-        }
+        let doubtful: Vec<MapId> =
+            chunks.iter().filter(|(_, chunk)| chunk.has_doubts()).map(|(id, _)| *id).collect();
+        let table: MapTable = chunks.into_iter().collect();
+
+        let still = self.still();
+        let _uncaptured = self.changes.maps.take_uncaptured();
+        doubtful.into_iter().for_each(|id| self.changes.maps.note_uncaptured(id));
 
         let mut checkpoints = self.checkpoints();
         checkpoints.number = self.changes.checkpoints.load(Ordering::Relaxed);
@@ -206,7 +212,6 @@ impl ChunkStore {
         let _older = std::mem::replace(&mut checkpoints.maps, Arc::clone(&maps));
         drop(checkpoints);
 
-        let table: MapTable = chunks.into_iter().collect();
         let before = std::mem::replace(&mut *self.exclusive(), table);
         drop(still);
 
@@ -229,14 +234,14 @@ impl ChunkStore {
     pub fn delete_volume(&self, volume: VolumeId) {
         let _still = self.still();
         let Some(maps) = self.exclusive().remove_volume(volume) else { return };
-        self.disk.slabs.note_ending(maps.count(), 0);
+        self.disk.slabs.note_ending(maps.count() * MAP_SLOTS_MAX, 0);
         self.detached().volumes.push(maps);
     }
 
     /// Removes a map without a look at its slots. The store must be kept still.
     pub(super) fn detach(&self, id: MapId) {
         let Some(map) = self.exclusive().remove(id) else { return };
-        self.disk.slabs.note_ending(1, 0);
+        self.disk.slabs.note_ending(MAP_SLOTS_MAX, 0);
         self.detached().maps.push(map);
     }
 

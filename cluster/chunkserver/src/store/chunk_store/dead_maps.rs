@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The volumes that may have dead maps. Each counts as ending, so writes to a full disk wait.
+/// The volumes that may have dead maps. Each counts as one slot that is ending.
 #[derive(Default)]
 pub(super) struct Sweeps {
     /// The chunk with which each goes on. Held during a step, so that a step with an older list

@@ -162,6 +162,17 @@ fn a_checkpoint_captures_only_the_maps_that_have_changed() {
 }
 
 #[test]
+fn a_checkpoint_captures_no_map_that_a_scrub_or_a_transfer_has_only_read() {
+    let bench = SMALL.bench();
+    let store = &bench.store;
+    let living = store.get(chunk(7)).expect("exists");
+    wait(living.summary()).expect("reads");
+    store.drop_spare(&living.excerpt(living.key(), &[u16::MAX; _]));
+
+    assert_eq!(store.unsynced().captured(), 0);
+}
+
+#[test]
 fn a_heartbeat_counts_only_changed_chunks_and_only_so_many_maps() {
     const MAPS_MAX: usize = 100;
     let bench = SMALL.bench();
