@@ -372,9 +372,10 @@ impl Group {
     /// a snapshot. Empty unless this replica leads.
     pub fn awaiting_snapshot(&self) -> Vec<NodeId> {
         let purged = self.member.raft.borrow_watched().purged.map_or(0, |id| id.index);
+        let receivers = &self.member.receivers;
         let awaits = |other: &Progress| {
-            other.matched.is_some_and(|has| has < purged)
-                || self.member.receivers.is_sending_to(other.node)
+            other.matched.map_or_else(|| receivers.was_refused(other.node), |has| has < purged)
+                || receivers.is_sending_to(other.node)
         };
         self.progress().into_iter().filter(awaits).map(|other| other.node).collect()
     }

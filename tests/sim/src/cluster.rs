@@ -5,9 +5,9 @@ use crate::coverage::{self, Metrics};
 use crate::kernel::clock::Clock;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId, ProcessId};
-use crate::ledger::Ledger;
 use crate::merge_audit::MergeAudit;
 use crate::operator::Step;
+use crate::ownership::Ownership;
 use crate::plan::{Plan, any, chance, draw, one_of, up_to};
 use crate::trace;
 use anyhow::anyhow;
@@ -105,7 +105,7 @@ pub(crate) struct Cluster {
     pub(crate) level: Cell<u32>,
     /// Since when there are no more faults.
     pub(crate) calm_since: Cell<Option<Duration>>,
-    pub(crate) ledger: Ledger,
+    pub(crate) ownership: Ownership,
 }
 
 /// Runs a future as the main task of the calling process.
@@ -292,8 +292,8 @@ impl Cluster {
             |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
         let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
         let level = Cell::new(plan.level);
-        let (calm_since, ledger) = Default::default();
-        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since, ledger });
+        let (calm_since, ownership) = Default::default();
+        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since, ownership });
 
         for node in
             cluster.nodes.iter().filter(|it| !matches!(it.role, Role::Gateway | Role::Mount))
@@ -442,7 +442,7 @@ impl Cluster {
             initial_chunkservers: self.plan.chunkservers as u32,
             initial_level: self.plan.level,
             lease: LEASE,
-            makes_authority: self.plan.has_tenants,
+            makes_authority: self.plan.has_tenants || self.plan.limits_tenant(),
             rebuild_after: self.plan.rebuild_after,
             trash_time: self.plan.trash_time,
             demote_for: Duration::from_secs(3),

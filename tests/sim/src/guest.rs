@@ -7,7 +7,7 @@
 use crate::cluster::{Cluster, Node, Role, block_on, direct};
 use crate::history::{Kind, Moment, Operation};
 use crate::kernel::scheduler::Event;
-use crate::ledger::{self, Account};
+use crate::ownership::{self, Account};
 use crate::plan::{chance, draw, one_of, up_to};
 use crate::sectors::{self, REGION_SECTORS, SECTORS, Value, ZEROS};
 use crate::volume::{Volume, now};
@@ -375,7 +375,7 @@ impl Guest {
                 if self.cluster.plan.small_disks.is_some() && request.op != BlockOp::Read =>
             {
                 let what = format!("{request:?} of {} on {}", self.name, self.volume.name);
-                ledger::judge_refusal(&self.cluster, Account::DefaultPool, what)
+                ownership::judge_refusal(&self.cluster, Account::DefaultPool, what)
             }
             Fault::NoSpace if was_full && request.op != BlockOp::Read => {
                 coverage::add("request.no_space", 1)

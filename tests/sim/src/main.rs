@@ -6,8 +6,8 @@
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
 //! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
-//! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks, a
-//! `ledger` counts what users own.
+//! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks,
+//! `ownership` counts what users own.
 
 mod allocator;
 mod campaign;
@@ -21,9 +21,9 @@ mod history;
 mod interposition;
 mod intruder;
 mod kernel;
-mod ledger;
 mod merge_audit;
 mod operator;
+mod ownership;
 mod plan;
 mod run;
 mod sectors;

@@ -82,7 +82,7 @@ fn set_up(seed: u64) -> Rc<Cluster> {
         sectors::halve();
     }
 
-    if plan.has_sites {
+    if plan.has_sites || plan.limits_tenant() {
         spline_trust::install(spline_trust::Trust::simulated(Default::default()));
     }
 
@@ -106,7 +106,8 @@ fn disturb(cluster: &Rc<Cluster>) {
 
 /// Ends the run if a guest or the operator waits for too long.
 fn watch(cluster: &Cluster, progress: &Progress) {
-    let space = || cluster.plan.small_disks.map_or_else(String::new, |_| cluster.ledger.describe());
+    let space =
+        || cluster.plan.small_disks.map_or_else(String::new, |_| cluster.ownership.describe());
     loop {
         kernel::sleep(Duration::from_secs(1));
         let (now, calm_since) = (kernel::now(), cluster.calm_since.get());

@@ -10,14 +10,14 @@
 //! position, which is compared with raft's. [`sender`] sends, [`shared_slots`] sees to it that a
 //! slot is sent once, [`manifest`] has the formats.
 //!
-//! [`comparison`] finds what a replica lacks, and [`ledger`] decides whether its disk has room for
+//! [`comparison`] finds what a replica lacks, and [`queue`] decides whether its disk has room for
 //! that. [`supervision`] takes space back from both sides. Invariants: `catches_up`.
 
 mod admission;
 mod comparison;
-mod ledger;
 mod manifest;
 mod pins;
+mod queue;
 pub mod receiver;
 mod sender;
 mod shared_slots;
@@ -42,8 +42,8 @@ use admission::{Ticket, no_room};
 use bytes::Bytes;
 use comparison::{compare, count_slots};
 use futures_util::future::BoxFuture;
-use ledger::{Need, Request};
 use manifest::{Entry, Manifest, decode_item};
+use queue::{Need, Request};
 use shared_slots::Recipe;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
 use spline_types::{ChunkId, Level};
@@ -157,7 +157,7 @@ impl Sink {
 impl SnapshotSink for Sink {
     fn ensure_turn(&mut self) -> io::Result<()> {
         let (account, fill) = (&self.shared.account, self.shared.fill());
-        let awaited = account.ledger().ask(account.number, fill, Instant::now());
+        let awaited = account.queue().ask(account.number, fill, Instant::now());
         awaited.map_or(Ok(()), |need| Err(no_room(need)))
     }
 
@@ -257,7 +257,7 @@ async fn begin(
     let is_complete = difference.items.is_empty();
     let (request, fill) =
         (Request { transfer, need, is_complete, took: begun.elapsed() }, shared.fill());
-    let is_admitted = account.ledger().admit(account.number, request, fill, Instant::now());
+    let is_admitted = account.queue().admit(account.number, request, fill, Instant::now());
     if !is_admitted {
         incoming.clear(&shared.store, &shared.dir).await?;
         if awaited == 0 {
@@ -298,7 +298,7 @@ impl PartialTransfer {
         incoming.ensure_current(transfer)?;
         let parts = sums.chunk_by(|(one, _), (next, _)| part_of(*one) == part_of(*next)).count();
         let (account, fill) = (&shared.account, shared.fill());
-        let has_room = account.ledger().take(account.number, parts as u64 * SLOT_BYTES, fill);
+        let has_room = account.queue().take(account.number, parts as u64 * SLOT_BYTES, fill);
         if !has_room {
             supervision::give_way(shared, &mut incoming).await?;
             return Err(io::Error::other("guests need the space of this copy, it begins again"));
@@ -328,7 +328,7 @@ impl PartialTransfer {
         if *missing == 0 {
             self.partial.remove(&id);
             if self.partial.is_empty() {
-                shared.account.ledger().complete(shared.account.number);
+                shared.account.queue().complete(shared.account.number);
             }
             incoming.arrived(&shared.store, &shared.dir, shared.copyset).await?;
         }

@@ -214,8 +214,8 @@ impl Snapshots {
         }
     }
 
-    /// Whether the end of a hidden snapshot may free space. One whose volume has not grown since the
-    /// cut has nothing that a guest has overwritten. Takes the lock of the topology.
+    /// Whether the end of a hidden snapshot may free space. One whose volume has not grown since
+    /// the cut has nothing that a guest has overwritten. Takes the lock of the topology.
     pub(crate) fn may_hold_space(&self, id: SnapshotId) -> bool {
         let stored = self.context.topology().bytes_of_volume(id.volume);
         let least = self.least_stored.lock().get(&id).copied();

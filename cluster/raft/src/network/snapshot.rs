@@ -89,6 +89,7 @@ pub(crate) async fn send(
         Reply::Needs(items) => items,
         Reply::HigherVote(vote) => return Ok(vote),
         Reply::Refused(reason) if reason.starts_with(NOT_YET) => {
+            receivers.note_refused(to.node);
             // They hold disk space, and the log.
             drop((source, sending));
             wait_for_turn(to, link, session).await;

@@ -275,19 +275,32 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot_once_it_has_room() {
         node.run(node.group.checkpoint()).unwrap();
     }
     write(&nodes, 1, "after");
+    let awaits = |nodes: &[Node]| nodes[leader(nodes)].group.awaiting_snapshot() == [id];
+    until("the log is purged", || awaits(&nodes).then_some(()));
+
     let no_room = dirs[away].path().join(machine::NO_ROOM);
     std::fs::write(&no_room, []).unwrap();
     nodes.push(Node::start(&dirs[away], id, Some(address)));
     introduce(&nodes);
-
-    let follower = &nodes[2].shared;
+    let follower = nodes[2].shared.clone();
     until("the leader asks for its turn instead of sending manifests", || {
         (follower.turns_refused() > follower.manifests_refused()).then_some(())
     });
+
+    // A new leader has never heard how far the follower is.
+    let manifests = follower.manifests_refused();
+    nodes.remove(leader(&nodes)).kill();
+    until("a manifest of the next leader", || {
+        (follower.manifests_refused() > manifests).then_some(())
+    });
+    let turns = follower.turns_refused();
+    until("it asks for its turn", || (follower.turns_refused() > turns).then_some(()));
+    assert!(awaits(&nodes));
+
     std::fs::remove_file(no_room).unwrap();
     until("the follower has the snapshot and the log after it", || {
-        let shared = &nodes[2].shared;
-        (shared.value(1)? == "after" && (0..40).all(|i| shared.writes(2 + i) == 1)).then_some(())
+        let has_all = (0..40).all(|i| follower.writes(2 + i) == 1);
+        (follower.value(1)? == "after" && has_all).then_some(())
     });
 }
 

@@ -7,7 +7,7 @@ use super::calls::Calls;
 use super::tenants;
 use super::volumes::Volumes;
 use crate::history::{Kind, Moment, Operation};
-use crate::ledger::Account;
+use crate::ownership::Account;
 use crate::plan::{any, chance};
 use crate::sectors::{self, Value};
 use crate::volume::{Volume, now};
@@ -60,7 +60,7 @@ impl Snapshots {
             |volume: &Rc<Volume>| format!("{}@{tag}", volume.name).parse().expect("a valid name");
         let (names, start): (Vec<VolumeName>, _) = (cut.iter().map(name_of).collect(), now());
         for name in &names {
-            self.calls.cluster.ledger.add(Account::DefaultPool, name, sectors::SLOTS);
+            self.calls.cluster.ownership.add(Account::DefaultPool, name, sectors::SLOTS);
         }
         let what =
             format!("cut {}", names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" "));

@@ -12,7 +12,7 @@ pub(super) use filler::Filler;
 use super::calls::Calls;
 use super::pools;
 use super::servers::Servers;
-use crate::ledger::{Account, LIMIT_SLOTS, Ledger, PASSING_SLOTS, share};
+use crate::ownership::{Account, LIMIT_SLOTS, Ownership, PASSING_SLOTS, share};
 use crate::plan::{Scenario, SmallDisks};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
@@ -92,8 +92,8 @@ impl Space {
         Self { calls: Rc::clone(calls), plan, account }
     }
 
-    pub(super) fn ledger(&self) -> &Ledger {
-        &self.calls.cluster.ledger
+    pub(super) fn ownership(&self) -> &Ownership {
+        &self.calls.cluster.ownership
     }
 
     /// The beginning of the name of a volume of the account.
@@ -104,7 +104,7 @@ impl Space {
     /// A new volume of the account, with so much data that this is so full.
     pub(super) async fn fill_to(&self, percent: u64) -> Filler {
         let filler = Filler::create(&self.calls, self.account, &self.prefix("filler")).await;
-        filler.grow(share(percent).saturating_sub(self.ledger().owned(self.account))).await;
+        filler.grow(share(percent).saturating_sub(self.ownership().owned(self.account))).await;
         filler
     }
 
@@ -120,7 +120,7 @@ impl Space {
     async fn keep_looking(&self) -> Infallible {
         loop {
             if let Ok(report) = self.look().await {
-                self.ledger().reported.replace(report);
+                self.ownership().reported.replace(report);
             }
             sleep(LOOK_EVERY).await;
         }
@@ -168,7 +168,7 @@ impl Space {
             biased;
             done = work => done,
             () = limit => {
-                let (waits, state) = (self.calls.progress.waits.take(), self.ledger().describe());
+                let (waits, state) = (self.calls.progress.waits.take(), self.ownership().describe());
                 trace::violation(invariant, format!("can not {what}: waits={waits:?}{state}"))
             }
         }
@@ -177,7 +177,8 @@ impl Space {
     /// Calls `step` with 0, 1 and so on, until the garbage of those calls would not fit.
     pub(super) async fn make_garbage(&self, mut step: impl AsyncFnMut(u64)) {
         let [slow_from, end] = GARBAGE_PERCENTS.map(share);
-        let fills = (self.ledger().owned(self.account)..end).step_by(GARBAGE_STEP_SLOTS as usize);
+        let fills =
+            (self.ownership().owned(self.account)..end).step_by(GARBAGE_STEP_SLOTS as usize);
         for (number, fill) in (0..).zip(fills) {
             if fill >= slow_from {
                 self.until_calm().await;
@@ -201,7 +202,7 @@ impl Space {
     /// Deletes a volume, and waits until its disks have only what users still own.
     async fn delete(&self, filler: Filler) {
         let is_second = self.account == Account::SecondPool;
-        let owned = |account: Account| self.ledger().owned(account);
+        let owned = |account: Account| self.ownership().owned(account);
         let has_come_back = async || {
             let most = PASSING_SLOTS
                 + match is_second {

@@ -6,7 +6,7 @@ use super::calls::Calls;
 use super::tenants;
 use crate::cluster::{Node, Role};
 use crate::guest::{Guest, Order};
-use crate::ledger::Account;
+use crate::ownership::Account;
 use crate::plan::{any, chance};
 use crate::sectors::{SLOTS, VOLUME_BYTES, Value};
 use crate::volume::Volume;
@@ -66,7 +66,7 @@ impl Volumes {
 
     /// Notes a volume that has been made, and starts a guest on it.
     pub(super) fn add(&mut self, name: VolumeName, content: Option<Vec<Value>>) {
-        self.calls.cluster.ledger.add(Account::DefaultPool, &name, SLOTS);
+        self.calls.cluster.ownership.add(Account::DefaultPool, &name, SLOTS);
         self.resume(Rc::new(Volume::new(name, content)));
     }
 

@@ -2,8 +2,8 @@
 
 use super::{Plan, chance, draw, mixture, one_of};
 use crate::faults::Fault;
-use crate::ledger::SMALL_CAPACITY;
 use crate::operator::Step;
+use crate::ownership::SMALL_CAPACITY;
 use spline_types::Level;
 use std::time::Duration;
 
@@ -62,6 +62,11 @@ pub(crate) struct SmallDisks {
 }
 
 impl Plan {
+    /// Whether a tenant's limit is small, in place of the disks.
+    pub(crate) fn limits_tenant(&self) -> bool {
+        self.small_disks.is_some_and(|small| small.limits_tenant)
+    }
+
     pub(super) fn with_small_disks(mut self, seed: u64) -> Self {
         use {Fault::*, Scenario::*};
         let (secs, count) = (Duration::from_secs, Scenario::ALL.len() as u64);

@@ -1,8 +1,8 @@
-//! The [`Ledger`] of a disk, as its replicas share it.
+//! The [`TransferQueue`] of a disk, as its replicas share it.
 //!
 //! Made by the list of copysets, used by the receiving side of transfers. Must not know: chunks.
 
-use super::ledger::{Ledger, Need};
+use super::queue::{Need, TransferQueue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_types::space::TransferSpace;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// Admits the transfers to all replicas of one disk.
 #[derive(Default)]
 pub struct TransferAdmission {
-    ledger: Mutex<Ledger>,
+    queue: Mutex<TransferQueue>,
     accounts: AtomicU64,
     pub(super) waits: Counter,
     pub(super) dropped: Counter,
@@ -58,16 +58,16 @@ impl Account {
 
     /// What the replica reports.
     pub(crate) fn space(&self) -> TransferSpace {
-        self.ledger().space(self.number, Instant::now())
+        self.queue().space(self.number, Instant::now())
     }
 
     /// Gives up the replica's room, or its place in the queue.
     pub(crate) fn clear(&self) {
-        self.ledger().remove(self.number);
+        self.queue().remove(self.number);
     }
 
-    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.admission.ledger.lock().expect("no panic under the lock")
+    pub(super) fn queue(&self) -> MutexGuard<'_, TransferQueue> {
+        self.admission.queue.lock().expect("no panic under the lock")
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.account.ledger().interrupt(self.account.number, self.transfer, Instant::now());
+        self.account.queue().interrupt(self.account.number, self.transfer, Instant::now());
     }
 }
 

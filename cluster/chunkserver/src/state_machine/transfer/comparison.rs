@@ -1,9 +1,9 @@
-//! Compares a manifest with what a replica has: which pieces it lacks, and how many slots they take.
+//! Compares a manifest with what a replica has: which pieces it lacks, and the slots they take.
 //!
 //! Called by [`super::Sink`] when a transfer begins. Must not know: whether there is room.
 
-use super::ledger::Need;
 use super::manifest::{Entry, Manifest, PIECE_PARTS, parts_by_piece};
+use super::queue::Need;
 use super::receiver::IncomingChunks;
 use super::shared_slots::{Loan, Recipe, extended};
 use crate::state_machine::{Shared, index_of};

@@ -49,20 +49,20 @@ pub async fn supervise(shared: Arc<Shared>) {
 /// Returns whether the replica holds data of a transfer.
 pub(super) async fn look_at_incoming(shared: &Shared) -> io::Result<bool> {
     let (account, number) = (&shared.account, shared.account.number);
-    let has_queue = account.ledger().has_queue(Instant::now());
+    let has_queue = account.queue().has_queue(Instant::now());
     if has_queue && shared.store.ending() > 0 {
         shared.freed.notify_one();
     }
 
     // While it is held, a manifest is compared or adopted, or an item arrives and looks by itself.
     let Ok(mut incoming) = shared.incoming.try_lock() else { return Ok(true) };
-    let is_admitted = account.ledger().is_admitted(number);
+    let is_admitted = account.queue().is_admitted(number);
     if !is_admitted {
         if incoming.is_empty() {
             return Ok(false);
         }
         let need = count_slots(&shared.store, &incoming).await;
-        account.ledger().note_leftovers(number, need, Instant::now());
+        account.queue().note_leftovers(number, need, Instant::now());
     } else if incoming.is_empty() && incoming.position().is_none() {
         // The log has overtaken it.
         account.clear();
@@ -70,7 +70,7 @@ pub(super) async fn look_at_incoming(shared: &Shared) -> io::Result<bool> {
     }
 
     let fill = shared.fill();
-    let must_give_way = account.ledger().must_give_way(number, fill, Instant::now());
+    let must_give_way = account.queue().must_give_way(number, fill, Instant::now());
     if must_give_way {
         give_way(shared, &mut incoming).await?;
     }
@@ -82,7 +82,7 @@ pub(super) async fn give_way(shared: &Shared, incoming: &mut IncomingChunks) -> 
     let account = &shared.account;
     let bytes = account.space().held;
     incoming.clear(&shared.store, &shared.dir).await?;
-    account.ledger().give_way(account.number, Instant::now());
+    account.queue().give_way(account.number, Instant::now());
 
     account.admission.dropped.inc();
     tracing::info!(

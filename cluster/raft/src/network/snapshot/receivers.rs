@@ -10,7 +10,7 @@
 //! group's proposals are paced by the transfer, so that the next one is.
 
 use spline_types::lock::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -34,6 +34,8 @@ const PACE_LIMIT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Receivers {
     all: Mutex<HashMap<NodeId, Receiver>>,
+    /// Those that had no room for their last snapshot. A new leader knows nothing else of them.
+    refused: Mutex<HashSet<NodeId>>,
     /// Transfers that pace proposals now.
     pacing: AtomicUsize,
     may_propose: Notify,
@@ -107,6 +109,16 @@ impl Receivers {
         self.all.lock().get(&node).is_some_and(|receiver| receiver.transfers > 0)
     }
 
+    /// Notes that `node` has no room for its snapshot now.
+    pub(super) fn note_refused(&self, node: NodeId) {
+        self.refused.lock().insert(node);
+    }
+
+    /// Whether `node` has installed no snapshot since it had no room for one.
+    pub(crate) fn was_refused(&self, node: NodeId) -> bool {
+        self.refused.lock().contains(&node)
+    }
+
     /// Counts the bytes of an item.
     pub(super) fn count(&self, bytes: u64) {
         self.copied.fetch_add(bytes, Ordering::Relaxed);
@@ -175,6 +187,7 @@ impl TransferGuard<'_> {
 
     /// Notes that the receiver has installed the snapshot.
     pub(super) fn installed(self) {
+        self.receivers.refused.lock().remove(&self.node);
         if let Some(receiver) = self.receivers.all.lock().get_mut(&self.node) {
             receiver.installed = Some(self.items);
         }

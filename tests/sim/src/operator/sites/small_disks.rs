@@ -3,8 +3,8 @@
 use super::volumes::SLOTS;
 use super::{EVERY, Operator, cut_line};
 use crate::cluster::{Cluster, Role};
-use crate::ledger::Account;
 use crate::operator::space::{GARBAGE_STEP_SLOTS, Space, TENANT, add_tenant};
+use crate::ownership::Account;
 use crate::plan::{Scenario, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
@@ -28,7 +28,7 @@ pub(super) async fn run(
     begin_faults: impl FnOnce(),
 ) {
     let space = &Space::set_up(&operator.primary().calls).await;
-    space.ledger().add(Account::DefaultPool, "db+log", SLOTS);
+    space.ownership().add(Account::DefaultPool, "db+log", SLOTS);
 
     let scenario = async {
         operator.catch_up().await;

@@ -1,7 +1,7 @@
 //! The two volumes of the mirror: their model, and the guest that writes and reads them at a site.
 
-use crate::ledger::{self, Account};
 use crate::operator::calls::Calls;
+use crate::ownership::{self, Account};
 use crate::plan::{chance, draw, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::{Context, Result};
@@ -155,7 +155,7 @@ impl Access {
             };
             let cluster = &self.calls.cluster;
             if matches!(done, Err(Fault::NoSpace)) && cluster.plan.small_disks.is_some() {
-                ledger::judge_refusal(cluster, Account::DefaultPool, NAMES[volume]);
+                ownership::judge_refusal(cluster, Account::DefaultPool, NAMES[volume]);
             }
             if let Err(fault) = done {
                 trace::violation("availability", format!("a guest's write has failed: {fault}"));

@@ -2,10 +2,10 @@
 
 use super::Space;
 use crate::coverage;
-use crate::ledger::share;
 use crate::operator::backups;
 use crate::operator::calls::Calls;
 use crate::operator::shared_files::{create_clone, cut};
+use crate::ownership::share;
 use crate::plan::{Scenario, chance, one_of};
 use anyhow::ensure;
 use spline_admin::Error;
@@ -85,7 +85,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
         begun => begun.map(|()| true),
     };
     // A copy that can not end when it begins is nobody's data.
-    let claim = || space.ledger().add(space.account, &name, source.slots());
+    let claim = || space.ownership().add(space.account, &name, source.slots());
     if is_overtaken {
         claim();
     }

@@ -3,8 +3,8 @@
 use super::Space;
 use super::neighbours::FullVolume;
 use crate::coverage;
-use crate::ledger::share;
 use crate::operator::servers::Servers;
+use crate::ownership::share;
 use crate::plan::{chance, up_to};
 use anyhow::ensure;
 use spline_admin::states::ServerState;

@@ -6,7 +6,7 @@ use crate::file_system::{BulkFiles, Mount};
 use crate::operator::shared_files::{create_file_system, cut, find, mount, run_checker, unmount};
 use crate::operator::tier;
 use crate::plan::{any, chance};
-use crate::{coverage, ledger};
+use crate::{coverage, ownership};
 use anyhow::ensure;
 use spline_chunkserver::store::slab::SLOT_BYTES;
 use spline_types::VolumeName;
@@ -58,7 +58,7 @@ impl<'a> FileSystem<'a> {
         };
         let slots = calls.persist("measure the file system", measure).await;
         new.slots = slots;
-        space.ledger().add(space.account, &new.name, new.metadata_slots());
+        space.ownership().add(space.account, &new.name, new.metadata_slots());
 
         if calls.cluster.plan.has_tier() {
             tier::turn_on(calls, &new.name).await;
@@ -76,14 +76,14 @@ impl<'a> FileSystem<'a> {
         let is_written = self.space.within_limit("deleting_works", what, write).await;
         if !is_written {
             let what = format!("a program that wants to {what}");
-            ledger::judge_refusal(&calls.cluster, *account, what);
+            ownership::judge_refusal(&calls.cluster, *account, what);
             coverage::add("refusal.program", 1);
         }
         is_written
     }
 
     async fn add_file(&self) -> bool {
-        self.space.ledger().add(self.space.account, &self.name, FILE_SLOTS);
+        self.space.ownership().add(self.space.account, &self.name, FILE_SLOTS);
         self.write("write a new file", self.files.add()).await
     }
 
@@ -126,7 +126,7 @@ pub(super) async fn run_out_of_space(space: &Space, begin_faults: impl FnOnce())
     let mut snapshot = None;
     if chance(0.5) {
         let made = cut(calls, name).await;
-        space.ledger().add(space.account, &made, file_system.metadata_slots());
+        space.ownership().add(space.account, &made, file_system.metadata_slots());
         snapshot = Some(made);
     }
     let filler = space.fill_to(0).await;

@@ -1,11 +1,11 @@
 //! A volume whose guest takes much space with little data, and knows what it has written.
 
 use crate::cluster::Role;
-use crate::ledger::{self, Account, LIMIT_SLOTS};
 use crate::operator::ballast::OpenVolume;
 use crate::operator::calls::Calls;
 use crate::operator::volumes::Volumes;
 use crate::operator::{pools, shared_files};
+use crate::ownership::{self, Account, LIMIT_SLOTS};
 use crate::{coverage, trace};
 use futures_util::{StreamExt, stream};
 use spline_admin::volumes::{Attributes, VolumeSpec};
@@ -82,7 +82,7 @@ impl Filler {
     async fn write_block(&self, part: u64, block: u64) -> bool {
         let cluster = &self.calls.cluster;
         let is_new = self.unshared.borrow_mut().insert(part);
-        cluster.ledger.add(self.account, &self.name, is_new.into());
+        cluster.ownership.add(self.account, &self.name, is_new.into());
 
         let offset = part * SLOT_BYTES + block * BLOCK_BYTES;
         let request = self.request(BlockOp::Write, range(offset, BLOCK_BYTES));
@@ -94,7 +94,7 @@ impl Filler {
         let what = || format!("a write to part {part} of {}", self.name);
         match outcome {
             Ok(()) => drop(self.blocks.borrow_mut().insert(offset, vec![byte])),
-            Err(Fault::NoSpace) => ledger::judge_refusal(cluster, self.account, what()),
+            Err(Fault::NoSpace) => ownership::judge_refusal(cluster, self.account, what()),
             Err(fault) => trace::violation("availability", format!("{} got {fault:?}", what())),
         }
         outcome.is_ok()
@@ -116,7 +116,7 @@ impl Filler {
     pub(super) async fn grow(&self, parts: u64) -> bool {
         let end = self.end();
         if end + parts > PARTS {
-            let state = self.calls.cluster.ledger.describe();
+            let state = self.calls.cluster.ownership.describe();
             trace::violation("availability", format!("{} is never refused{state}", self.name));
         }
         self.write(end..end + parts, 0).await
@@ -137,7 +137,7 @@ impl Filler {
         }
 
         trace::event(format_args!("STEP {} takes all space", self.name));
-        self.grow(LIMIT_SLOTS.saturating_sub(cluster.ledger.owned(self.account))).await;
+        self.grow(LIMIT_SLOTS.saturating_sub(cluster.ownership.owned(self.account))).await;
         loop {
             while self.grow(SLOW_PARTS).await {
                 sleep(PAUSE).await;
@@ -154,7 +154,7 @@ impl Filler {
         let bytes = parts.start * SLOT_BYTES..parts.end * SLOT_BYTES;
         let request = self.request(BlockOp::Discard, range(bytes.start, bytes.end - bytes.start));
         if let Err(fault) = self.open.engine.execute(request, Default::default()).await {
-            let (name, state) = (&self.name, self.calls.cluster.ledger.describe());
+            let (name, state) = (&self.name, self.calls.cluster.ownership.describe());
             let text = format!("a discard of parts {parts:?} of {name} got {fault:?}{state}");
             trace::violation("deleting_works", text);
         }
@@ -212,6 +212,6 @@ impl Filler {
         open.engine.close().await;
         let volumes = Volumes::new(&calls);
         calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
-        calls.cluster.ledger.note_deleted(&name);
+        calls.cluster.ownership.note_deleted(&name);
     }
 }

@@ -2,8 +2,8 @@
 
 use super::{Filler, Space, add_tenant, copies};
 use crate::coverage;
-use crate::ledger::Account;
 use crate::operator::shared_files::create_clone;
+use crate::ownership::Account;
 use crate::plan::chance;
 use spline_types::VolumeName;
 
@@ -67,7 +67,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
         let neighbour = Filler::create(calls, Account::DefaultPool, &prefix).await;
         neighbour.grow(PARTS).await;
         let clone = create_clone(calls, &neighbour.cut().await, &prefix).await;
-        space.ledger().add(Account::DefaultPool, &clone, PARTS);
+        space.ownership().add(Account::DefaultPool, &clone, PARTS);
 
         let flatten = async || calls.mds.flatten(&clone).await;
         calls.persist(&format!("flatten {clone}"), flatten).await;

@@ -110,12 +110,12 @@ impl Wait {
 
 /// The transfers to one disk, by a number of their replica.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct TransferQueue {
     claims: BTreeMap<u64, Claim>,
     places: u64,
 }
 
-impl Ledger {
+impl TransferQueue {
     /// Notes that a sender asks. Returns the need for which it must still wait, if any.
     pub(super) fn ask(&mut self, replica: u64, fill: Fill, now: Instant) -> Option<Need> {
         self.expire(now);
@@ -340,85 +340,85 @@ mod tests {
 
     #[test]
     fn small_transfers_do_not_overtake_a_large_one_that_needs_their_room() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        assert!(ledger.admit(1, request(200, 200), fill(600), now));
-        assert!(!ledger.admit(2, request(300, 300), fill(600), now));
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(200, 200), fill(600), now));
+        assert!(!queue.admit(2, request(300, 300), fill(600), now));
         assert!(
-            !ledger.admit(3, request(100, 100), fill(600), now),
+            !queue.admit(3, request(100, 100), fill(600), now),
             "it would fit beside the first"
         );
 
-        assert!(ledger.take(1, 200, fill(600)));
-        assert!(ledger.ask(2, fill(800), now).is_some());
-        assert!(!ledger.space(2, now + FREEING_WAIT).never_fits, "the first gives its room back");
+        assert!(queue.take(1, 200, fill(600)));
+        assert!(queue.ask(2, fill(800), now).is_some());
+        assert!(!queue.space(2, now + FREEING_WAIT).never_fits, "the first gives its room back");
 
-        ledger.remove(1);
-        assert!(ledger.ask(3, fill(600), now).is_some());
-        assert_eq!(ledger.ask(2, fill(600), now), None);
-        assert!(ledger.admit(2, request(300, 300), fill(600), now));
+        queue.remove(1);
+        assert!(queue.ask(3, fill(600), now).is_some());
+        assert_eq!(queue.ask(2, fill(600), now), None);
+        assert!(queue.admit(2, request(300, 300), fill(600), now));
     }
 
     #[test]
     fn a_sender_that_asks_no_more_holds_up_nobody() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        assert!(!ledger.admit(1, request(300, 300), fill(900), now));
-        assert!(!ledger.admit(2, request(100, 100), fill(600), now));
-        assert!(ledger.admit(2, request(100, 100), fill(600), now + ASK_LIMIT));
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(!queue.admit(1, request(300, 300), fill(900), now));
+        assert!(!queue.admit(2, request(100, 100), fill(600), now));
+        assert!(queue.admit(2, request(100, 100), fill(600), now + ASK_LIMIT));
     }
 
     #[test]
     fn only_lasting_data_may_go_up_to_the_limit_of_guests() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        assert!(!ledger.admit(1, request(100, 100), fill(900), now));
-        assert!(ledger.admit(2, request(100, 0), fill(900), now));
-        assert!(ledger.take(2, 90, fill(900)));
-        assert!(!ledger.must_give_way(2, fill(990), now));
-        assert!(!ledger.take(2, 10, fill(995)), "guests have taken its room");
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(!queue.admit(1, request(100, 100), fill(900), now));
+        assert!(queue.admit(2, request(100, 0), fill(900), now));
+        assert!(queue.take(2, 90, fill(900)));
+        assert!(!queue.must_give_way(2, fill(990), now));
+        assert!(!queue.take(2, 10, fill(995)), "guests have taken its room");
     }
 
     #[test]
     fn a_need_that_is_too_large_is_reported_counted_again_and_at_last_admitted() {
-        let (mut ledger, start) = (Ledger::default(), Instant::now());
-        assert!(!ledger.admit(1, request(80, 80), fill(900), start));
-        assert!(ledger.ask(1, fill(900), start).is_some());
-        assert!(!ledger.space(1, start).never_fits);
+        let (mut queue, start) = (TransferQueue::default(), Instant::now());
+        assert!(!queue.admit(1, request(80, 80), fill(900), start));
+        assert!(queue.ask(1, fill(900), start).is_some());
+        assert!(!queue.space(1, start).never_fits);
         let reported = TransferSpace { held: 0, awaited: 80, never_fits: true };
-        assert_eq!(ledger.space(1, start + FREEING_WAIT), reported);
+        assert_eq!(queue.space(1, start + FREEING_WAIT), reported);
 
         let later = start + RECOUNT_EVERY;
-        assert_eq!(ledger.ask(1, fill(900), later), None);
-        assert!(!ledger.admit(1, request(80, 80), fill(900), later));
-        assert!(ledger.ask(1, fill(900), later).is_some());
-        assert_eq!(ledger.space(1, later), reported);
+        assert_eq!(queue.ask(1, fill(900), later), None);
+        assert!(!queue.admit(1, request(80, 80), fill(900), later));
+        assert!(queue.ask(1, fill(900), later).is_some());
+        assert_eq!(queue.space(1, later), reported);
 
         let last = start + REPLACEMENT_WAIT;
-        assert_eq!(ledger.ask(1, fill(900), later + RECOUNT_EVERY), None);
-        assert!(ledger.admit(1, request(80, 80), fill(900), last));
-        assert!(ledger.take(1, 70, fill(900)));
-        assert_eq!([970, 990].map(|used| ledger.must_give_way(1, fill(used), last)), [false, true]);
+        assert_eq!(queue.ask(1, fill(900), later + RECOUNT_EVERY), None);
+        assert!(queue.admit(1, request(80, 80), fill(900), last));
+        assert!(queue.take(1, 70, fill(900)));
+        assert_eq!([970, 990].map(|used| queue.must_give_way(1, fill(used), last)), [false, true]);
     }
 
     #[test]
     fn a_transfer_gives_way_to_guests_unless_raft_may_be_installing_it() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        assert!(ledger.admit(1, request(50, 50), fill(900), now));
-        assert_eq!([950, 951].map(|used| ledger.must_give_way(1, fill(used), now)), [false, true]);
-        ledger.complete(1);
-        assert!(!ledger.must_give_way(1, fill(1000), now));
-        ledger.interrupt(1, 1, now);
-        assert!(ledger.must_give_way(1, fill(1000), now));
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(50, 50), fill(900), now));
+        assert_eq!([950, 951].map(|used| queue.must_give_way(1, fill(used), now)), [false, true]);
+        queue.complete(1);
+        assert!(!queue.must_give_way(1, fill(1000), now));
+        queue.interrupt(1, 1, now);
+        assert!(queue.must_give_way(1, fill(1000), now));
     }
 
     #[test]
     fn an_interrupted_transfer_is_dropped_soon_only_if_it_is_in_the_way() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        assert!(ledger.admit(1, request(300, 300), fill(600), now));
-        ledger.interrupt(1, 1, now);
-        assert!(!ledger.must_give_way(1, fill(600), now + RESUME_WAIT));
-        assert!(ledger.must_give_way(1, fill(600), now + ABANDONED_AFTER));
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(300, 300), fill(600), now));
+        queue.interrupt(1, 1, now);
+        assert!(!queue.must_give_way(1, fill(600), now + RESUME_WAIT));
+        assert!(queue.must_give_way(1, fill(600), now + ABANDONED_AFTER));
 
-        assert!(!ledger.admit(2, request(300, 300), fill(600), now));
-        assert!(!ledger.must_give_way(1, fill(600), now));
-        assert!(ledger.must_give_way(1, fill(600), now + RESUME_WAIT));
+        assert!(!queue.admit(2, request(300, 300), fill(600), now));
+        assert!(!queue.must_give_way(1, fill(600), now));
+        assert!(queue.must_give_way(1, fill(600), now + RESUME_WAIT));
     }
 }

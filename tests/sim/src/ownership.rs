@@ -41,7 +41,7 @@ struct Claim {
 }
 
 #[derive(Default)]
-pub(crate) struct Ledger {
+pub(crate) struct Ownership {
     /// By the name of a volume or a snapshot.
     claims: RefCell<BTreeMap<String, Claim>>,
     /// What the cluster has last said about its space. Only messages use it.
@@ -53,7 +53,7 @@ pub(crate) fn share(percent: u64) -> u64 {
     LIMIT_SLOTS * percent / 100
 }
 
-impl Ledger {
+impl Ownership {
     /// Notes that `holder` may take so many more slots.
     pub(crate) fn add(&self, account: Account, holder: impl Display, slots: u64) {
         let new = Claim { account, slots: 0, deleted_at: None };
@@ -105,7 +105,7 @@ impl Ledger {
 
 /// Ends the run unless data that users own explains why `what` has got no space.
 pub(crate) fn judge_refusal(cluster: &Cluster, account: Account, what: impl Display) {
-    let may_be_full = |it: Account| cluster.ledger.may_be_full(it, cluster.calm_since.get());
+    let may_be_full = |it: Account| cluster.ownership.may_be_full(it, cluster.calm_since.get());
     if may_be_full(account) {
         return coverage::add(&format!("refusal.{account:?}"), 1);
     }
@@ -113,6 +113,6 @@ pub(crate) fn judge_refusal(cluster: &Cluster, account: Account, what: impl Disp
     let is_another_full = Account::ALL.into_iter().any(may_be_full);
     trace::violation(
         if is_another_full { "full_is_local" } else { "background_never_fills" },
-        format!("no space in {account:?} for {what}{}", cluster.ledger.describe()),
+        format!("no space in {account:?} for {what}{}", cluster.ownership.describe()),
     )
 }
