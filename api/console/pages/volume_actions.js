@@ -114,7 +114,7 @@ export function remove(volume) {
     text: `This deletes ${bytes(volume.bytes_stored)} of data${snapshots && ", and the volume's snapshots"}. ` +
       (volume.moved_from ? `${volume.moved_from} has moved here, and has only stale data. ` : "") +
       "It can be brought back only while it is in the trash, and only if the cluster has one. " +
-      "If its tenant or a disk of its pool is nearly full, the trash may purge it at once.",
+      "If a disk of its pool is nearly full, the trash may purge it at once.",
     confirm: volume.name,
     command: () => command("volume rm", volume.name, flag("--snapshots", snapshots)),
     run: () => change("DELETE", path`/volumes/${volume.name}`, null, { snapshots }).then(() => ({ go: "#/volumes" })),

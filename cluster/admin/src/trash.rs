@@ -58,10 +58,9 @@ impl MdsClient {
         }
     }
 
-    /// Whether a volume's tenant, or a disk of its pool, is so full that the trash may purge it at
-    /// once.
-    pub async fn is_trash_short_of_space(&self, volume: &str, pool: &str) -> Result<bool> {
-        let page = self.trash_page(volume.to_owned(), u64::MAX).await?;
+    /// Whether a disk of this pool is so full that the trash may purge its volumes at once.
+    pub async fn is_trash_short_of_space(&self, pool: &str) -> Result<bool> {
+        let page = self.trash_page(String::new(), u64::MAX).await?;
         Ok(page.nearly_full_pools.iter().any(|name| name == pool))
     }
 

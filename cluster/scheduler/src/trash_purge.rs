@@ -1,12 +1,11 @@
 //! Chooses what leaves the trash before its time. Pure.
 //!
 //! A disk refuses writes when it is full, whatever room its pool has elsewhere. So the rule is
-//! about disks: while one is full, or nearly so, the volume with data there that was deleted
-//! first is purged. The same holds for a tenant, whose trash counts towards its limit. Data that is
-//! on its way out does not count, so no more is purged than is needed, however long the space takes
-//! to come back. A volume whose data a clone or a kept snapshot would go on holding is left to a
-//! second pass, for disks and tenants that refuse writes: copysets do not tell what else it has, so
-//! its purge may free much or nothing.
+//! about disks: while one is full, or nearly so, the volume with data there that was deleted first
+//! is purged. Data that is on its way out does not count, so no more is purged than is needed,
+//! however long the space takes to come back. A volume whose data a clone or a kept snapshot would
+//! go on holding is left to a second pass, for disks that refuse writes: copysets do not tell what
+//! else it has, so its purge may free much or nothing.
 //!
 //! Clones in the trash also keep hidden snapshots, which count towards the limit of their source.
 
@@ -77,44 +76,6 @@ pub fn victims(state: &MetaState, topology: &Topology, pass: Pass, now: Instant)
             let freed = candidates.get(&(deleted_ms(state, volume), volume));
             for (id, bytes) in freed.into_iter().flatten() {
                 excess.entry(*id).and_modify(|left| *left = left.saturating_sub(*bytes));
-            }
-        }
-    }
-    victims
-}
-
-/// The same for the limits of tenants.
-pub fn victims_of_tenants(state: &MetaState, topology: &Topology, pass: Pass) -> Vec<VolumeId> {
-    let (mut victims, mut chosen) = (Vec::new(), BTreeSet::new());
-    for row in state.tenants().iter() {
-        let Some(fill) = topology.fill_of_tenant(row) else { continue };
-        let limit = match pass {
-            Pass::Unneeded => fill.background_limit(),
-            Pass::LastResort => fill.limit.saturating_sub(1),
-        };
-        if fill.used <= limit {
-            continue;
-        }
-
-        let (tenant, bytes) = (row.tenant.id, |id: VolumeId| topology.bytes_of_volume(id));
-        let staying = state.ids_of(tenant).filter(|id| !is_leaving(state, *id));
-        let mut excess = staying.map(bytes).fold(0, u64::saturating_add).saturating_sub(limit);
-        let trashed = state.ids_of(tenant).filter(|id| state.in_trash(*id).is_some());
-        let stored = trashed.filter(|id| bytes(*id) > 0);
-
-        for (_, oldest) in set_of(stored.map(|id| (deleted_ms(state, id), id))) {
-            if excess == 0 {
-                break;
-            }
-            // The trash of another tenant stays, also if it has clones of a public snapshot.
-            let all = with_clones(state, vec![oldest])
-                .filter(|all| all.iter().all(|id| id.tenant() == tenant));
-            let alone = || (pass == Pass::LastResort).then(|| vec![oldest]);
-            for volume in all.or_else(alone).unwrap_or_default() {
-                if chosen.insert(volume) {
-                    victims.push(volume);
-                    excess = excess.saturating_sub(bytes(volume));
-                }
             }
         }
     }

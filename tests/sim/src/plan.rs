@@ -25,6 +25,8 @@ pub(crate) const FIRST_TENANT_SEED: u64 = 3 << 32;
 pub(crate) const FIRST_MIRROR_SEED: u64 = 4 << 32;
 /// From this one on, seeds have small disks, or a tenant with a small limit.
 pub(crate) const FIRST_SMALL_DISK_SEED: u64 = 5 << 32;
+/// The multiples of this begin no higher than the level of the last release.
+const RELEASED_LEVEL_SEEDS: u64 = 13;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -261,6 +263,11 @@ impl Plan {
             20..25 => plan.focused(Focus::Members),
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
+        };
+        let plan = if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && plan.small_disks.is_none() {
+            Self { level: plan.level.min(Level::SALVAGE.get()), ..plan }
+        } else {
+            plan
         };
         if Self::has_encryption(seed) { plan.with_encryption() } else { plan }
     }

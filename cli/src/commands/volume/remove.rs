@@ -93,13 +93,9 @@ pub(super) async fn run(
     }
 
     // A failure only costs the warning.
-    let is_at_risk = !purge
-        && client.is_trash_short_of_space(name.as_str(), &volume.pool).await.unwrap_or(false);
+    let is_at_risk = !purge && client.is_trash_short_of_space(&volume.pool).await.unwrap_or(false);
     let risk = is_at_risk.then(|| {
-        format!(
-            "its tenant or a disk of pool {} is nearly full, so the trash may purge it at once",
-            volume.pool
-        )
+        format!("a disk of pool {} is nearly full, so the trash may purge it at once", volume.pool)
     });
 
     if !yes {

@@ -39,7 +39,7 @@ declare_metrics! {
 impl PoolMetrics {
     /// Shows the series before their first event.
     pub(super) fn start_at_zero(&self) {
-        for cause in ["operator", "time", "space", "snapshots", "tenant"] {
+        for cause in ["operator", "time", "space", "snapshots"] {
             self.purged(cause, 0);
         }
     }

@@ -13,7 +13,6 @@ use spline_metadata::command::Command;
 use spline_metadata::command::pools::TrashCommand;
 use spline_metadata::refusal::Refusal;
 use spline_metadata::trash::not_in_trash;
-use spline_scheduler::room::Room;
 use spline_scheduler::trash_purge::{self, Pass};
 use spline_types::space::BACKGROUND_PERCENT;
 use spline_types::{PoolName, VolumeId, VolumeName};
@@ -31,37 +30,12 @@ const LOOK_SHARE: u32 = 50;
 /// purges takes a moment to show in the reports.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
-/// The state of the search for full disks and tenants.
+/// The state of the search for full disks.
 struct Looks {
     /// When to look again.
     next: Instant,
-    disks: Passes,
-    tenants: Passes,
-}
-
-/// Goes from one pass to the next.
-#[derive(Default)]
-struct Passes {
     /// Since when only [`Pass::LastResort`] has found something to purge.
     stuck_since: Option<Instant>,
-}
-
-impl Passes {
-    /// What to purge now, of what `find` names for each pass.
-    fn victims(&mut self, find: impl Fn(Pass) -> Vec<VolumeId>, now: Instant) -> Vec<VolumeId> {
-        let mut victims = find(Pass::Unneeded);
-        let since = self.stuck_since.take().unwrap_or(now);
-        if victims.is_empty() {
-            let needed = find(Pass::LastResort);
-            if now >= since + LAST_RESORT_AFTER {
-                victims = needed;
-            } else if !needed.is_empty() {
-                self.stuck_since = Some(since);
-            }
-        }
-        victims.truncate(EARLY_MAX);
-        victims
-    }
 }
 
 /// The operations on the trash.
@@ -75,8 +49,7 @@ pub(crate) struct Trash {
 impl Trash {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        let (disks, tenants) = Default::default();
-        let looks = Arc::new(Mutex::new(Looks { next: Instant::now(), disks, tenants }));
+        let looks = Arc::new(Mutex::new(Looks { next: Instant::now(), stuck_since: None }));
         Self { volumes: Volumes::new(Arc::clone(&context)), context, looks }
     }
 
@@ -102,21 +75,11 @@ impl Trash {
         Ok((self.volumes.complete(rows), has_more))
     }
 
-    /// The pools whose trash may be purged at once. For a caller who asks about a living volume,
-    /// also the pool of that volume if its tenant is nearly full.
-    pub(crate) fn nearly_full_pools(&self, name: Option<&VolumeName>) -> Vec<PoolName> {
-        self.context.meta_log.peek(|state| {
-            let topology = self.context.topology();
-            let mut pools = trash_purge::nearly_full_pools(state, &topology, Instant::now());
-
-            let volume = name.and_then(|name| state.volume_named(name));
-            if let Some(volume) = volume
-                && Room::of_tenant(state, &topology, volume.id.tenant()).is_nearly_full
-            {
-                pools.push(state.pools().get(volume.attributes.pool).name.clone());
-            }
-            pools
-        })
+    /// The pools whose trash may be purged at once.
+    pub(crate) fn nearly_full_pools(&self) -> Vec<PoolName> {
+        let (context, now) = (&self.context, Instant::now());
+        let find = |state: &_| trash_purge::nearly_full_pools(state, &context.topology(), now);
+        context.meta_log.peek(find)
     }
 
     /// Takes a volume out, by default under the name that it had. Succeeds also if an earlier call
@@ -218,13 +181,22 @@ impl Trash {
             return Ok(());
         }
 
-        let (victims, of_tenants) = context.meta_log.peek(|state| {
-            let topology = context.topology();
-            let of_disks = |pass| trash_purge::victims(state, &topology, pass, now);
-            let of_tenants = |pass| trash_purge::victims_of_tenants(state, &topology, pass);
-            (looks.disks.victims(of_disks, now), looks.tenants.victims(of_tenants, now))
-        });
+        let choose = |pass: Pass| {
+            let find = |state: &_| trash_purge::victims(state, &context.topology(), pass, now);
+            context.meta_log.peek(find)
+        };
+        let mut victims = choose(Pass::Unneeded);
+        let since = looks.stuck_since.take().unwrap_or(now);
+        if victims.is_empty() {
+            let needed = choose(Pass::LastResort);
+            if now >= since + LAST_RESORT_AFTER {
+                victims = needed;
+            } else if !needed.is_empty() {
+                looks.stuck_since = Some(since);
+            }
+        }
         looks.next = now + now.elapsed() * LOOK_SHARE;
+        victims.truncate(EARLY_MAX);
 
         for (id, name) in self.names_of(&victims) {
             let details = [("name", name.as_str()), ("id", &id.to_string())];
@@ -237,14 +209,6 @@ impl Trash {
                 "volume purged from the trash before its time: a disk of its pool is full, or more \
                  than {BACKGROUND_PERCENT} % full"
             );
-        }
-
-        for (id, name) in self.names_of(&of_tenants) {
-            let details = [("name", name.as_str()), ("id", &id.to_string())];
-            // `PurgeEarly` would make the status say that the pool was nearly full.
-            let purge = self.log(TrashCommand::Purge(vec![id]));
-            audit::unasked(context, "(tenant)", "trash.purge", &details, purge).await?;
-            self.note("tenant", &[(id, name)]);
         }
         Ok(())
     }

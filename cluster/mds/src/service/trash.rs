@@ -25,10 +25,8 @@ async fn list(
     asked: pb::ListTrashRequest,
 ) -> Result<pb::ListTrashReply, Refusal> {
     let (name, after) = (optional_name(&asked.name)?, VolumeId::new(asked.after));
-    let prefix = token::prefix();
-    let (page, has_more) = leadership.trash.list(&prefix, name.as_ref(), after).await?;
-    let own = name.as_ref().filter(|name| name.as_str().starts_with(&prefix));
-    let nearly_full = leadership.trash.nearly_full_pools(own);
+    let (page, has_more) = leadership.trash.list(&token::prefix(), name.as_ref(), after).await?;
+    let nearly_full = leadership.trash.nearly_full_pools();
     Ok(pb::ListTrashReply {
         entries: page.iter().filter_map(entry).collect(),
         next: page.last().filter(|_| has_more).map(|last| last.volume.id.get()),

@@ -108,25 +108,3 @@ fn clones_in_the_trash_leave_their_source_room_for_snapshots() -> anyhow::Result
     ensure!(!sh.script("spline df")?.contains("nearly full"), "the pool has space");
     Ok(())
 }
-
-mod soak {
-    use super::*;
-
-    #[test]
-    fn a_nearly_full_tenant_loses_only_its_own_oldest_trash() -> anyhow::Result<()> {
-        let sh = Shell::with_trash("")?;
-        sh.script("spline tenant add acme --size 64M --stored 16M")?;
-        for name in ["other", "acme/oldest", "acme/newer"] {
-            sh.0.create_volume(name, "4M")?;
-            write(&sh.0, name, 0, &vec![1; 4 * MIB])?;
-            sh.json(&format!("volume rm {name} --yes"))?;
-        }
-        sh.0.create_volume("acme/guest", "8M")?;
-        write(&sh.0, "acme/guest", 0, &vec![2; 7 * MIB])?;
-
-        sh.until("trash ls", |all| list(all).len() < 3)?;
-        let left = sh.names("trash ls")?;
-        ensure!(left.contains("other") && left.contains("acme/newer"), "{left}");
-        Ok(())
-    }
-}

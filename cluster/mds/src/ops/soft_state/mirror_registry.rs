@@ -250,7 +250,8 @@ impl MirrorRegistry {
         let primaries = state.mirrors().iter().filter(|it| it.role == Role::Primary);
         primaries.filter(is_own).any(|mirror| {
             let gave_up = self.mirrors.get(&mirror.id).and_then(|it| it.gave_up);
-            has_snapshots(mirror) || gave_up.is_some_and(|at| now < at + FREEING_TIME)
+            let will_give_up = has_snapshots(mirror) && !state.is_recovering();
+            will_give_up || gave_up.is_some_and(|at| now < at + FREEING_TIME)
         })
     }
 
