@@ -69,7 +69,11 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
             let makes_room =
                 change.is_in_place() && (change.never_fits() || round.holds_its_replicas(*id));
             let is_background = matches!(change.reason, Reason::Balance | Reason::Zone);
-            let must_give_way = server.full || (is_background && server.fill().is_critical());
+            // A rebuild from full peers makes its disk as full as theirs.
+            let is_like_peers = change.reason == Reason::Repair
+                && server.fill().room() == 0
+                && round.holds_its_replicas(*id);
+            let must_give_way = (server.full && !is_like_peers) || (is_background && server.fill().is_critical());
             is_there && (makes_room || !must_give_way) && !server.is_draining
         })
     };

@@ -1,6 +1,8 @@
 //! One round of the schedulers: what they have ordered so far, where a new replica goes, and the
 //! rules that every change must keep.
 
+use crate::cluster_view::ServerView;
+use crate::disk_space::fill_for_replicas;
 use super::failure_domains::{Domains, Shared};
 use super::obstacle::Rule;
 use super::projected_load::Loads;
@@ -89,17 +91,30 @@ impl<'a> Round<'a> {
     /// Whether `bytes` fit into a chunkserver's `room`: now, beside the copies that it takes, and
     /// also when all its replicas have caught up.
     pub(super) fn has_room(&self, id: ChunkserverId, bytes: u64, room: fn(Fill) -> u64) -> bool {
-        let load = self.loads.of(id);
         self.view.server_is(id, |server| {
-            let fill = server.fill();
-            let used = fill.used.saturating_add(load.promised).max(load.bytes());
-            !server.full && room(Fill { used, ..fill }) >= bytes
+            !server.full && room(Fill { used: self.used_soon(id, server), ..server.fill() }) >= bytes
         })
+    }
+
+    /// Likewise for a rebuild.
+    fn has_room_to_rebuild(&self, id: ChunkserverId, bytes: u64) -> bool {
+        self.view.server_is(id, |server| {
+            let fill = fill_for_replicas(self.used_soon(id, server), server.capacity, server.spare);
+            !server.full && fill.room() >= bytes
+        })
+    }
+
+    fn used_soon(&self, id: ChunkserverId, server: &ServerView) -> u64 {
+        let load = self.loads.of(id);
+        server.fill().used.saturating_add(load.promised).max(load.bytes())
     }
 
     /// Whether all replicas of a chunkserver fit on it once their old data is gone.
     pub(super) fn holds_its_replicas(&self, id: ChunkserverId) -> bool {
-        self.view.server_is(id, |server| self.loads.of(id).bytes() <= server.fill().limit)
+        self.view.server_is(id, |server| {
+            let fill = fill_for_replicas(self.loads.of(id).bytes(), server.capacity, server.spare);
+            fill.used <= fill.limit
+        })
     }
 
     pub(super) fn forbid(&mut self, reason: Reason, rule: Rule) -> OrderOutcome {
@@ -170,10 +185,11 @@ impl<'a> Round<'a> {
 
         let is_rebuild =
             reason == Reason::Repair || (reason == Reason::Replicas && copyset.may_have_shrunk);
-        let room: fn(Fill) -> u64 = if is_rebuild { Fill::room } else { Fill::background_room };
         let fits = |id: &ChunkserverId, copies| {
+            let bytes = copyset.bytes.saturating_mul(copies);
             (is_own(id) && self.holds_its_replicas(*id))
-                || self.has_room(*id, copyset.bytes.saturating_mul(copies), room)
+                || (is_rebuild && self.has_room_to_rebuild(*id, bytes))
+                || self.has_room(*id, bytes, Fill::background_room)
         };
         let ranked =
             apart.filter(|(id, server)| !server.full && fits(id, 1)).map(|(id, server)| {

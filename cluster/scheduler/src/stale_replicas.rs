@@ -48,7 +48,11 @@ fn replace_member(round: &mut Round, copyset: &CopysetView, id: ChunkserverId) -
     }
 
     if !round.holds_its_replicas(id) {
-        round.place(copyset, 1, Some(id), Reason::Repair)
+        // Its own zone has a disk, so whatever forbids the others, room is what it lacks.
+        match round.newcomer(copyset, &copyset.after(&[], Some(id)), Some(id), Reason::Repair) {
+            Ok(_) => round.place(copyset, 1, Some(id), Reason::Repair),
+            Err(_) => round.forbid(Reason::Repair, Rule::Room),
+        }
     } else if view.server_is(leader, |server| server.is_old) {
         round.forbid(Reason::Repair, Rule::OldBuild)
     } else {

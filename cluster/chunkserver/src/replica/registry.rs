@@ -84,12 +84,13 @@ impl Copysets {
         dir: PathBuf,
         id: ChunkserverId,
     ) -> Self {
+        let admission = Arc::new(TransferAdmission::new(disk.slabs.usage().spare));
         Self {
             host,
             disk,
             server,
             metrics,
-            admission: Arc::default(),
+            admission,
             dir,
             id,
             gone: Mutex::default(),

@@ -54,10 +54,16 @@ fn a_stale_replica_stays_unless_the_others_are_a_sound_quorum() {
 #[test]
 fn a_stale_replica_whose_disk_is_too_small_goes_elsewhere_or_stays() {
     let mut view = stale("abcc", &[60]);
-    view.at(3).spare = 41;
+    view.at(3).spare = 82;
     assert_eq!(view.planned(), [change(1, &[4], 3, Repair)]);
-    view.at(4).spare = 41;
+    view.at(4).spare = 82;
     view.is_held_up("has room");
+
+    let mut alone = stale("abc", &[60]);
+    alone.at(3).spare = 82;
+    alone.is_held_up("has room");
+    alone.at(3).spare = 80;
+    assert_eq!(alone.planned(), [change(1, &[3], 3, Repair)], "full peers use half of the spare");
 }
 
 #[test]
@@ -74,8 +80,19 @@ fn only_a_rebuild_takes_space_up_to_the_limit_of_guests() {
     view.is_held_up("has room below 90 %");
     view.copysets[0].may_have_shrunk = true;
     assert_eq!(view.planned(), [change(1, &[4], None, Replicas)]);
-    view.copysets[0].bytes = 101;
+    view.copysets[0].bytes = 113;
     view.is_held_up("has room: ");
+}
+
+#[test]
+fn a_rebuild_from_full_peers_goes_on_when_it_has_filled_its_disk() {
+    let mut view = view("abcc", 1);
+    (view.at(3).state, view.copysets[0].bytes) = (Gone, 90);
+    view.copysets[0].change = Some(moving(4, 3, Repair));
+    (view.at(4).spare, view.at(4).free, view.at(4).full) = (20, 15, true);
+    assert_eq!(view.planned(), []);
+    view.copysets[0].bytes = 91;
+    assert_eq!(view.planned(), [Operator::Cancel(FIRST, Cause::Newcomer)]);
 }
 
 #[test]

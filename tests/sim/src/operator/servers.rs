@@ -156,7 +156,7 @@ impl Servers {
     }
 
     /// Damage may cost the victim a replica at any time, so no other may be lost.
-    fn victim(&self) -> &Rc<Node> {
+    pub(super) fn victim(&self) -> &Rc<Node> {
         let cluster = &self.calls.cluster;
         let victim = cluster.with_role(Role::Chunkserver).find(|node| cluster.is_victim(node));
         victim.expect("there is one")

@@ -90,6 +90,8 @@ impl Plan {
         let needs_transfer = matches!(scenario, ReturningDisk | ReplacedDisk);
         Self {
             small_disks: Some(small),
+            // A flatten logs 2 MiB at once, and a tier that brings data back 1 MiB.
+            log_segment: "4M",
             duration: secs(draw(4..=8)),
             spares_majority: false,
             level: Level::newest().get(),

@@ -22,6 +22,11 @@ pub struct TransferAdmission {
 }
 
 impl TransferAdmission {
+    /// That of a disk which keeps `spare` bytes from guests.
+    pub fn new(spare: u64) -> Self {
+        Self { queue: Mutex::new(TransferQueue::new(spare)), ..Self::default() }
+    }
+
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("spline_chunkserver");

@@ -47,18 +47,16 @@ impl Need {
         self.replaced > 0
     }
 
-    fn fits(self, fill: Fill) -> bool {
-        self.missing <= room(fill, self.is_temporary())
-    }
-
     /// The need after all that has arrived was dropped.
     fn emptied(self) -> Self {
         Self { missing: self.missing + self.held, held: 0, ..self }
     }
 }
 
-fn room(fill: Fill, is_temporary: bool) -> u64 {
-    if is_temporary { fill.transfer_room() } else { fill.room() }
+/// The room for new data beside old, if such data already takes `held` bytes. Near the limit that
+/// is half of what guests have left, so that a short outage does not cost a whole replica.
+fn temporary_room(fill: Fill, held: u64) -> u64 {
+    fill.transfer_room().max(fill.room().saturating_sub(held) / 2)
 }
 
 /// What a comparison of a manifest has found.
@@ -113,16 +111,23 @@ impl Wait {
 pub(super) struct TransferQueue {
     claims: BTreeMap<u64, Claim>,
     places: u64,
+    /// By so many bytes the peers of a full disk may have passed the limit of guests.
+    overshoot: u64,
 }
 
 impl TransferQueue {
+    /// That of a disk with so many spare bytes. Guests and discards may take half of them.
+    pub(super) fn new(spare: u64) -> Self {
+        Self { overshoot: spare / 2, ..Self::default() }
+    }
+
     /// Notes that a sender asks. Returns the need for which it must still wait, if any.
     pub(super) fn ask(&mut self, replica: u64, fill: Fill, now: Instant) -> Option<Need> {
         self.expire(now);
         let mut claim = *self.claims.get(&replica)?;
         let Stage::Waiting(mut wait) = claim.stage else { return None };
 
-        let is_too_large = !claim.need.fits(self.settled(replica, fill));
+        let is_too_large = !self.fits_alone(claim.need, self.settled(replica, fill));
         wait.too_large_since = is_too_large.then(|| wait.too_large_since.unwrap_or(now));
         claim.stage = Stage::Waiting(wait);
         let is_called = self.fits(replica, claim, fill)
@@ -159,8 +164,10 @@ impl TransferQueue {
 
     /// Notes that an item takes so many bytes. Returns false if its transfer must give way.
     pub(super) fn take(&mut self, replica: u64, bytes: u64, fill: Fill) -> bool {
+        let is_pressed = self.claims.get(&replica).is_some_and(|it| self.is_pressed(*it, fill));
+        let room = self.lasting_room(fill);
         let Some(claim) = self.claims.get_mut(&replica) else { return false };
-        if bytes > fill.room() || is_pressed(*claim, fill) {
+        if bytes > room || is_pressed {
             // The sender's data may have grown since its manifest.
             claim.need.missing = claim.need.missing.max(bytes);
             return false;
@@ -201,10 +208,10 @@ impl TransferQueue {
         let Some(claim) = self.claims.get(&replica).copied() else { return false };
         match claim.stage {
             Stage::Waiting(_) | Stage::Running { is_complete: true, .. } => false,
-            Stage::Running { .. } => is_pressed(claim, fill),
+            Stage::Running { .. } => self.is_pressed(claim, fill),
             Stage::Interrupted(since) => {
                 let is_in_the_way = fill.is_critical() || self.has_queue(now);
-                is_pressed(claim, fill)
+                self.is_pressed(claim, fill)
                     || since + if is_in_the_way { RESUME_WAIT } else { ABANDONED_AFTER } <= now
             }
         }
@@ -294,7 +301,7 @@ impl TransferQueue {
         // One that goes on after an interruption has had its turn.
         let is_ahead = |other: &&Claim| {
             !matches!(other.stage, Stage::Waiting(_))
-                || (claim.need.held == 0 && other.place < claim.place && other.need.fits(settled))
+                || (claim.need.held == 0 && other.place < claim.place && self.fits_alone(other.need, settled))
         };
 
         let (mut missing, mut is_temporary) = (claim.need.missing, claim.need.is_temporary());
@@ -303,7 +310,26 @@ impl TransferQueue {
             // Beyond their limit they would have to give way.
             is_temporary |= other.need.is_temporary();
         }
-        claim.need.missing == 0 || missing <= room(fill, is_temporary)
+        let room = match is_temporary {
+            true => temporary_room(fill, self.held_beside_old()),
+            false => self.lasting_room(fill),
+        };
+        claim.need.missing == 0 || missing <= room
+    }
+
+    fn fits_alone(&self, need: Need, fill: Fill) -> bool {
+        need.missing
+            <= if need.is_temporary() { temporary_room(fill, 0) } else { self.lasting_room(fill) }
+    }
+
+    /// The room for data that the peers have too.
+    fn lasting_room(&self, fill: Fill) -> u64 {
+        (fill.limit + self.overshoot).saturating_sub(fill.used)
+    }
+
+    fn held_beside_old(&self) -> u64 {
+        let needs = self.claims.values().map(|claim| claim.need);
+        needs.filter(|need| need.is_temporary()).map(|need| need.held).sum()
     }
 
     fn is_last_resort(&self, replica: u64, claim: Claim, fill: Fill, now: Instant) -> bool {
@@ -312,16 +338,17 @@ impl TransferQueue {
             _ => claim.is_last_resort,
         };
         let is_alone = self.others(replica).all(|other| matches!(other.stage, Stage::Waiting(_)));
-        is_overdue && is_alone && claim.need.missing < fill.room()
+        is_overdue && is_alone && claim.need.missing < self.lasting_room(fill)
     }
-}
 
-/// Whether guests need the space that a transfer holds for a while.
-fn is_pressed(claim: Claim, fill: Fill) -> bool {
-    if claim.is_last_resort {
-        fill.room() <= claim.need.missing
-    } else {
-        claim.need.is_temporary() && fill.is_critical()
+    /// Whether guests need the space that a transfer holds for a while: they have taken half of
+    /// what it has left to them.
+    fn is_pressed(&self, claim: Claim, fill: Fill) -> bool {
+        if claim.is_last_resort {
+            return self.lasting_room(fill) <= claim.need.missing;
+        }
+        let is_critical = claim.need.is_temporary() && fill.is_critical();
+        is_critical && self.held_beside_old() >= 2 * fill.room()
     }
 }
 
@@ -377,6 +404,22 @@ mod tests {
     }
 
     #[test]
+    fn near_the_limit_new_data_beside_old_may_take_half_of_what_is_left() {
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(15, 15), fill(960), now));
+        assert!(queue.take(1, 15, fill(960)));
+        assert!(queue.admit(2, request(5, 5), fill(975), now));
+        assert!(!queue.admit(3, request(1, 1), fill(975), now));
+    }
+
+    #[test]
+    fn a_replica_may_pass_the_limit_as_far_as_its_full_peers_have() {
+        let now = Instant::now();
+        let is_admitted = |bytes| TransferQueue::new(20).admit(1, request(bytes, 0), fill(0), now);
+        assert_eq!([1010, 1011].map(is_admitted), [true, false]);
+    }
+
+    #[test]
     fn a_need_that_is_too_large_is_reported_counted_again_and_at_last_admitted() {
         let (mut queue, start) = (TransferQueue::default(), Instant::now());
         assert!(!queue.admit(1, request(80, 80), fill(900), start));
@@ -402,7 +445,8 @@ mod tests {
     fn a_transfer_gives_way_to_guests_unless_raft_may_be_installing_it() {
         let (mut queue, now) = (TransferQueue::default(), Instant::now());
         assert!(queue.admit(1, request(50, 50), fill(900), now));
-        assert_eq!([950, 951].map(|used| queue.must_give_way(1, fill(used), now)), [false, true]);
+        assert!(queue.take(1, 40, fill(900)));
+        assert_eq!([979, 980].map(|used| queue.must_give_way(1, fill(used), now)), [false, true]);
         queue.complete(1);
         assert!(!queue.must_give_way(1, fill(1000), now));
         queue.interrupt(1, 1, now);

@@ -11,7 +11,8 @@ use spline_admin::states::ServerState;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How large a replica may be, in percent of its smallest peer.
+/// How large a replica may be after it has caught up, in percent of its largest peer. The peers may
+/// differ, because each merges slots at its own time.
 const SIZE_PERCENT_MAX: u64 = 110;
 /// A disk counts as down after 5 s.
 const AWAY_MAX: Duration = Duration::from_secs(8);
@@ -89,12 +90,15 @@ async fn see_caught_up(space: &Space, servers: &Servers) {
     let has_caught_up = async || {
         let mut disks = servers.healthy().await?.chunkservers;
         disks.retain(|disk| disk.state == ServerState::Up && disk.copysets > 0);
-        let used = Vec::from_iter(disks.iter().map(|disk| disk.used_bytes));
-        let least = used.iter().copied().min().unwrap_or(0);
+        let victim = servers.victim().address().to_string();
+        let largest = |is_victim: bool| {
+            let own = disks.iter().filter(|disk| (disk.address == victim) == is_victim);
+            own.map(|disk| disk.used_bytes).max().unwrap_or(0)
+        };
 
-        let is_even = used.iter().all(|bytes| 100 * bytes <= SIZE_PERCENT_MAX * least);
-        let are_all_up = used.len() == space.calls.cluster.plan.chunkservers;
-        ensure!(is_even && are_all_up, "the disks that are up use {used:?} bytes");
+        let (own, peer) = (largest(true), largest(false));
+        ensure!(disks.len() == space.calls.cluster.plan.chunkservers, "a disk is missing");
+        ensure!(100 * own <= SIZE_PERCENT_MAX * peer, "it uses {own} bytes, and a peer {peer}");
         Ok(())
     };
 

@@ -5,10 +5,9 @@ use crate::state_machine::transfer::supervision::{look_at_incoming, look_at_outg
 use crate::store::slabs::tests::take;
 use spline_types::space::TransferSpace;
 
-/// With the spare chunk, guests may take 256 slots, and new data beside old may go up to 243.
+/// With the spare chunk, guests may take 256 slots.
 const CAPACITY: u64 = 32 << 20;
 const GUEST_SLOTS: u64 = 256;
-const TRANSFER_SLOTS: u64 = 243;
 
 fn write(block: u32) -> Event {
     Event::Change(ChunkOp::Write, block)
@@ -63,7 +62,7 @@ async fn of_two_transfers_that_fit_only_alone_one_waits_and_holds_nothing() {
     second.apply(&log).await;
     log.add_all(1, &four_pieces());
     from.apply(&log).await;
-    first.fill_to(TRANSFER_SLOTS - 6);
+    first.fill_to(GUEST_SLOTS - 14);
 
     assert_eq!(first.receive(from.source().await, 2).await.ok(), Some(4));
     assert!(is_wait(second.receive(from.source().await, 9).await) && !second.has_turn());
@@ -76,7 +75,7 @@ async fn of_two_transfers_that_fit_only_alone_one_waits_and_holds_nothing() {
     assert_eq!(first.receive(from.source().await, 9).await.ok(), Some(2));
     assert!(second.has_turn());
     assert_eq!(second.receive(from.source().await, 9).await.ok(), Some(4));
-    assert_eq!((second.state(), second.used_slots()), (from.state(), TRANSFER_SLOTS - 6));
+    assert_eq!((second.state(), second.used_slots()), (from.state(), GUEST_SLOTS - 14));
     assert_eq!(second.machine.shared.transfer_space(), none);
 }
 
@@ -117,15 +116,17 @@ async fn new_data_beside_old_gives_way_although_its_sender_hangs() {
     let (old, (_, mut source)) = (to.state(), from.source().await);
     let mut sink = to.machine.snapshot_sink().expect("has one");
     let wanted = sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
-    sink.write(wanted[0], source.read(wanted[0]).await.expect("reads")).await.expect("writes");
+    for item in &wanted[..2] {
+        sink.write(*item, source.read(*item).await.expect("reads")).await.expect("writes");
+    }
 
-    for (used, is_kept) in [(TRANSFER_SLOTS, true), (TRANSFER_SLOTS + 1, false)] {
+    for (used, is_kept) in [(GUEST_SLOTS - 2, true), (GUEST_SLOTS - 1, false)] {
         to.fill_to(used);
         assert_eq!(look_at_incoming(&to.machine.shared).await.ok(), Some(is_kept));
     }
-    assert_eq!((to.state(), to.used_slots()), (old, TRANSFER_SLOTS));
-    let next = source.read(wanted[1]).await.expect("reads");
-    sink.write(wanted[1], next).await.expect_err("it has ended");
+    assert_eq!((to.state(), to.used_slots()), (old, GUEST_SLOTS - 3));
+    let next = source.read(wanted[2]).await.expect("reads");
+    sink.write(wanted[2], next).await.expect_err("it has ended");
 }
 
 #[tokio::test(flavor = "multi_thread")]

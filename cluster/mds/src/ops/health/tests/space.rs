@@ -78,7 +78,7 @@ fn a_member_without_room_stops_no_guest_and_gets_no_promise_unless_its_data_fits
     assert_eq!(lab.told(now).0, Writes::GoOn);
     lab.says(now, "no room to catch up beside the old data in 1 copysets, so these replicas are");
 
-    hear_stale(&mut lab, Heartbeat { capacity: 66 * MIB, ..disk(3, 50) }, now);
+    hear_stale(&mut lab, Heartbeat { capacity: 58 * MIB, ..disk(3, 50) }, now);
     lab.says(now, "they have no room to be rebuilt, so free 10 MiB or add a disk");
     lab.says(now, "chunkserver 3 has no room to catch up in 1 copysets, 10 MiB must be freed");
     assert!(Survey::of(&lab.scene(now)).left.is_empty());
@@ -92,13 +92,13 @@ fn no_rebuild_is_promised_on_a_disk_that_is_too_small() {
     lab.hear(1, leader(60), now);
     lab.hear(2, disk(2, 60), now);
     let empty = |mib: u64| Heartbeat { capacity: mib * MIB, replicas: Vec::new(), ..disk(4, 0) };
-    lab.hear(4, empty(66), now);
+    lab.hear(4, empty(58), now);
     lab.says(now, "no room to be rebuilt, so start what is down, or free 10 MiB or add a disk");
     lab.says(now, "chunkserver 4 has no room to rebuild 1 copysets, 10 MiB must be freed");
     lab.hear(4, empty(76), now);
     lab.says(now, "or they are rebuilt in 9 min");
 
-    lab.hear(4, empty(66), now);
+    lab.hear(4, empty(58), now);
     let (chunkservers, until_ms) = (Members(vec![id(3)]), START_MS + 720_000);
     lab.decide(Decision::Maintain { chunkservers, now_ms: START_MS, until_ms });
     assert!(!lab.told(now).1.contains(&"no_room"), "maintenance needs no rebuild");
