@@ -73,7 +73,8 @@ fn cause(round: &Round, copyset: &CopysetView, change: &Moving) -> Option<Cause>
             let is_like_peers = change.reason == Reason::Repair
                 && server.fill().room() == 0
                 && round.holds_its_replicas(*id);
-            let must_give_way = (server.full && !is_like_peers) || (is_background && server.fill().is_critical());
+            let must_give_way =
+                (server.full && !is_like_peers) || (is_background && server.fill().is_critical());
             is_there && (makes_room || !must_give_way) && !server.is_draining
         })
     };

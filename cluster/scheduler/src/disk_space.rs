@@ -2,10 +2,10 @@
 //!
 //! Called for the warnings about a disk, and by [`crate::pool_space`].
 
-use spline_types::space::Fill;
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_types::ordered::set_of;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, VolumeId, VolumeName};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,12 +1,12 @@
 //! One round of the schedulers: what they have ordered so far, where a new replica goes, and the
 //! rules that every change must keep.
 
-use crate::cluster_view::ServerView;
-use crate::disk_space::fill_for_replicas;
 use super::failure_domains::{Domains, Shared};
 use super::obstacle::Rule;
 use super::projected_load::Loads;
 use super::{CopysetView, Limits, Operator, View};
+use crate::cluster_view::ServerView;
+use crate::disk_space::fill_for_replicas;
 use crate::topology::ServerState;
 use spline_metadata::record::Reason;
 use spline_types::ordered::set_of;
@@ -92,7 +92,8 @@ impl<'a> Round<'a> {
     /// also when all its replicas have caught up.
     pub(super) fn has_room(&self, id: ChunkserverId, bytes: u64, room: fn(Fill) -> u64) -> bool {
         self.view.server_is(id, |server| {
-            !server.full && room(Fill { used: self.used_soon(id, server), ..server.fill() }) >= bytes
+            !server.full
+                && room(Fill { used: self.used_soon(id, server), ..server.fill() }) >= bytes
         })
     }
 

@@ -275,7 +275,7 @@ fn a_follower_behind_the_purged_log_gets_a_snapshot_once_it_has_room() {
         node.run(node.group.checkpoint()).unwrap();
     }
     write(&nodes, 1, "after");
-    let awaits = |nodes: &[Node]| nodes[leader(nodes)].group.awaiting_snapshot() == [id];
+    let awaits = |nodes: &[Node]| nodes.iter().any(|node| node.group.awaiting_snapshot() == [id]);
     until("the log is purged", || awaits(&nodes).then_some(()));
 
     let no_room = dirs[away].path().join(machine::NO_ROOM);

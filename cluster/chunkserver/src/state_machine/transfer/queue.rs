@@ -301,7 +301,9 @@ impl TransferQueue {
         // One that goes on after an interruption has had its turn.
         let is_ahead = |other: &&Claim| {
             !matches!(other.stage, Stage::Waiting(_))
-                || (claim.need.held == 0 && other.place < claim.place && self.fits_alone(other.need, settled))
+                || (claim.need.held == 0
+                    && other.place < claim.place
+                    && self.fits_alone(other.need, settled))
         };
 
         let (mut missing, mut is_temporary) = (claim.need.missing, claim.need.is_temporary());
