@@ -157,10 +157,13 @@ fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
     reach_with(seeds, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
-/// This seed has found no bug.
+/// These seeds have found no bug.
 #[test]
 fn cold_data_survives_rollbacks_and_kills_and_the_store_ends_empty() {
-    reach(8_589_934_598, &["path.compaction", "step.RollBack", "step.KillAtUpload"]);
+    reach_with(
+        8_589_934_598..8_589_934_610,
+        &["path.compaction", "step.RollBack", "step.KillAtUpload"],
+    );
 }
 
 /// These seeds have found no bug.

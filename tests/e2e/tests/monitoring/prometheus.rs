@@ -151,7 +151,10 @@ fn rules_and_dashboard_work_on_a_running_cluster() -> anyhow::Result<()> {
     ensure!(metrics.len() > 20, "{metrics:?}");
     // These need a second site. The tests of mirrors look for them.
     let is_of_one_site = |metric: &&String| !metric.starts_with("spline_mds_mirror_");
-    metrics.iter().filter(is_of_one_site).try_for_each(|metric| prometheus.finds(metric))?;
+    // This one needs a pool that has grown for an hour.
+    let is_there_at_once = |metric: &&String| *metric != "spline_mds_pool_full_in_seconds";
+    let mut expected = metrics.iter().filter(is_of_one_site).filter(is_there_at_once);
+    expected.try_for_each(|metric| prometheus.finds(metric))?;
     prometheus.finds(r#"spline_gateway_volume_data_bytes_total{volume="disk",op="write"} > 0"#)?;
     prometheus.finds(
         "count(0 < spline_chunkserver_used_bytes < spline_chunkserver_capacity_bytes) == 3",
