@@ -100,7 +100,7 @@ impl Peek {
     pub async fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
         let applied = Progress::of(shared, &group.status()).applied;
         let digest = match shared.store.visit(id) {
-            Some(chunk) => digest_of(&chunk).await?,
+            Some(chunk) => digest_of(&chunk).await.filter(|_| shared.store.still_has(&chunk))?,
             None => 0,
         };
         let begun = Progress::of(shared, &group.status()).begun;

@@ -393,8 +393,13 @@ impl Scrub {
             if let (Ok(false), Some(ours)) = (&differs, &ours) {
                 differs = timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours)).await;
             }
+            // A transfer may have brought the peer writes that a former leader has not applied yet.
+            let is_in_doubt = || {
+                copyset.group().status().role != Role::Leader && !self.findings().differs(id, chunk)
+            };
             match differs {
                 Ok(false) => {}
+                Ok(true) if is_in_doubt() => uncompared += 1,
                 Ok(true) => {
                     differing += 1;
                     tracing::error!(

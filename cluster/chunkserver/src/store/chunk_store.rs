@@ -396,6 +396,11 @@ impl ChunkStore {
         Some(Visit { chunk, io, cold })
     }
 
+    /// Whether a visited map is still the store's. One that a transfer has replaced reads as empty.
+    pub fn still_has(&self, visit: &Visit) -> bool {
+        self.get(visit.key()).is_some_and(|chunk| Arc::ptr_eq(&chunk, &visit.chunk))
+    }
+
     /// The disk that has the chunks.
     pub fn disk(&self) -> &Arc<Disk> {
         &self.disk

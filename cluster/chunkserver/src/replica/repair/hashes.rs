@@ -44,9 +44,14 @@ impl Hashes {
         parts: Parts,
     ) -> Result<Self, StoreError> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let parts = match shared.store.visit(id) {
-            Some(chunk) => chunk.hashes(parts).await?,
-            None => shared.store.chunk(id, Arc::default()).hashes(parts).await?,
+        let parts = loop {
+            let Some(chunk) = shared.store.visit(id) else {
+                break shared.store.chunk(id, Arc::default()).hashes(parts).await?;
+            };
+            let hashes = chunk.hashes(parts).await?;
+            if shared.store.still_has(&chunk) {
+                break hashes;
+            }
         };
         let begun = Progress::of(shared, &group.status()).begun;
         Ok(Self { progress: Progress { applied, begun }, parts })
