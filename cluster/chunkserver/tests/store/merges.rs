@@ -11,6 +11,7 @@ use spline_chunkserver::store::part_layout::Layout;
 use spline_chunkserver::store::{Chunk, MapId, MergeObstacle, StoreError};
 use spline_raft::StateMachine;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
+use spline_types::space::SpacePriority;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, Era, Level, View, VolumeId};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -276,7 +277,10 @@ fn a_full_disk_expects_no_merges_of_a_replica_that_has_stopped() {
         drop(split_beside_transfer(&mut replica, 0).await);
         let disk = Arc::clone(replica.shared.store.disk());
         drop(replica);
-        assert!(matches!(disk.slabs.reserve(1), Err(StoreError::Short(_))));
+        assert!(matches!(
+            disk.slabs.reserve_for(SpacePriority::Guest, 1),
+            Err(StoreError::Short(_))
+        ));
     });
 }
 
@@ -305,7 +309,7 @@ fn a_full_disk_asks_for_no_checkpoints_while_merges_wait_for_a_transfer() {
         assert_eq!(merge(&replica).await, Some(MergeObstacle::SlotInUse));
 
         let slabs = &replica.shared.store.disk().slabs;
-        assert!(matches!(slabs.reserve(1), Err(StoreError::Busy)));
+        assert!(matches!(slabs.reserve_for(SpacePriority::Guest, 1), Err(StoreError::Busy)));
         assert!(!slabs.needs_checkpoints());
     });
 }

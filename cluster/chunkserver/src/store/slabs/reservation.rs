@@ -41,14 +41,6 @@ impl Slabs {
     /// from each of the three leaders fits into what guests may take of the least spare.
     pub const PIECE_SLOTS: u32 = 16;
 
-    /// As [`Slabs::reserve_for`], for a guest.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn reserve(self: &Arc<Self>, slots: u64) -> Result<Reservation, StoreError> {
-        self.reserve_for(SpacePriority::Guest, slots)
-    }
-
     /// Reserves `slots` for a change that is about to be logged.
     ///
     /// # Errors

@@ -131,7 +131,10 @@ fn the_log_comes_first() {
         ready * SLOT_BYTES,
         "no room is promised beyond what is there"
     );
-    assert!(matches!(slabs.reserve(2), Err(StoreError::Short(Shortage::Space))));
+    assert!(matches!(
+        slabs.reserve_for(SpacePriority::Guest, 2),
+        Err(StoreError::Short(Shortage::Space))
+    ));
     let owed = take(&slabs, 2);
 
     needs[0].store(0, Relaxed);
@@ -175,12 +178,15 @@ fn a_full_directory_says_so_and_recovers() {
     assert_eq!(slabs.take(None, 0), None);
     assert!(matches!(owed(&slabs, None, 0), Err(StoreError::Short(Shortage::Space))));
     slabs.note_ending(1, 0);
-    assert!(matches!(slabs.reserve(1), Err(StoreError::Busy)), "a checkpoint will make room");
+    assert!(
+        matches!(slabs.reserve_for(SpacePriority::Guest, 1), Err(StoreError::Busy)),
+        "a checkpoint will make room"
+    );
     slabs.note_ending(0, 1);
-    assert!(matches!(slabs.reserve(1), Err(StoreError::Short(_))));
+    assert!(matches!(slabs.reserve_for(SpacePriority::Guest, 1), Err(StoreError::Short(_))));
     slabs.end_names(taken);
     until("room again", || !slabs.full());
-    drop(slabs.reserve(1).expect("there is room"));
+    drop(slabs.reserve_for(SpacePriority::Guest, 1).expect("there is room"));
     slabs.end_names(rest);
 }
 
@@ -189,12 +195,19 @@ fn no_more_is_promised_than_fits_if_peers_promise_as_much() {
     let (_dir, slabs) = serving(4, 4 * CHUNK);
     until("all space", || slabs.usage().free == 4 * CHUNK);
     // Guests may take a quarter of the spare slots.
-    let first = slabs.reserve(64).expect("there is room");
-    assert!(matches!(slabs.reserve(64), Err(StoreError::Busy)), "peers may promise four more");
-    let little = slabs.reserve(16).expect("there is room for three times as much");
+    let first = slabs.reserve_for(SpacePriority::Guest, 64).expect("there is room");
+    assert!(
+        matches!(slabs.reserve_for(SpacePriority::Guest, 64), Err(StoreError::Busy)),
+        "peers may promise four more"
+    );
+    let little =
+        slabs.reserve_for(SpacePriority::Guest, 16).expect("there is room for three times as much");
     drop((first, little));
-    drop(slabs.reserve(256).expect("one change is always allowed"));
-    assert!(matches!(slabs.reserve(257), Err(StoreError::Short(_))), "there is no such room");
+    drop(slabs.reserve_for(SpacePriority::Guest, 256).expect("one change is always allowed"));
+    assert!(
+        matches!(slabs.reserve_for(SpacePriority::Guest, 257), Err(StoreError::Short(_))),
+        "there is no such room"
+    );
     let in_pieces = [85, 86].map(|slots| slabs.needs_pieces(SpacePriority::Guest, slots));
     assert_eq!(in_pieces, [false, true]);
     assert_eq!(slabs.lock().promised, 0);
@@ -220,7 +233,7 @@ fn the_fill_counts_what_is_promised() {
     let (_dir, slabs) = serving(1, 2 * CHUNK);
     take(&slabs, 200);
     assert!(!slabs.fill_with(20).is_nearly_full());
-    let _held = slabs.reserve(20).expect("there is room");
+    let _held = slabs.reserve_for(SpacePriority::Guest, 20).expect("there is room");
     assert!(slabs.fill_with(20).is_nearly_full());
 }
 
