@@ -1,15 +1,17 @@
 //! What all replicas of a server share: its raft host, its peers, and the memory for requests.
 
-pub(crate) mod space_notes;
+pub(crate) mod space_estimates;
 
 use arc_swap::ArcSwap;
-use space_notes::{Holder, SpaceNotes};
+use space_estimates::{Holder, SpaceEstimates};
 use spline_raft::{Address, HostId, NodeId, RaftHost};
 use spline_types::lock::Mutex;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, Fault, TenantId, Unavailable};
 use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// State that all copysets of a server share.
@@ -28,8 +30,10 @@ pub struct ServerState {
     pub nearly_full_tenants: ArcSwap<HashSet<TenantId>>,
     /// Tenants that have all the maps that they may have on this chunkserver.
     pub(crate) tenants_at_map_limit: ArcSwap<HashSet<TenantId>>,
-    /// What this server has done to those that are full.
-    pub(crate) space: Mutex<SpaceNotes>,
+    /// The chunkservers that guests could fill within seconds, by their last reports.
+    pub(crate) fills: ArcSwap<HashMap<ChunkserverId, Fill>>,
+    /// What those reports may still lack.
+    pub(crate) space: Mutex<SpaceEstimates>,
     /// Addresses and identities of the peers, as the metadata server last said.
     pub book: ArcSwap<HashMap<HostId, Address>>,
     /// The identity of this server.
@@ -67,6 +71,15 @@ impl ServerState {
         }
     }
 
+    /// Takes the fills that the metadata server has told, after [`Self::full`] of the same answer.
+    pub fn note_fills(&self, fills: HashMap<ChunkserverId, Fill>) {
+        let (full, now) = (self.full.load(), Instant::now());
+        for (disk, fill) in fills.iter().filter(|(disk, _)| full.contains(*disk)) {
+            self.space.lock().note_used(*disk, fill.used, now);
+        }
+        self.fills.store(Arc::new(fills));
+    }
+
     /// Bytes that all requests under way may take together.
     pub const BUDGET_BYTES: usize = 256 << 20;
     const UNIT: usize = 4096;
@@ -81,6 +94,7 @@ impl ServerState {
             nearly_full: ArcSwap::default(),
             nearly_full_tenants: ArcSwap::default(),
             tenants_at_map_limit: ArcSwap::default(),
+            fills: ArcSwap::default(),
             space: Mutex::default(),
             book: ArcSwap::default(),
             identity,

@@ -153,6 +153,8 @@ struct State {
     promised: u64,
     /// For how many more slots the filesystem had room at the last look, with the late ones.
     room: u64,
+    /// By how many slots a slab has taken that room below the late ones, while it stays so low.
+    late_room_used: u64,
     /// Free slots whose space was given back to the filesystem. Nobody gets them before they have
     /// it again.
     lent: Vec<Slot>,
@@ -466,11 +468,10 @@ impl Slabs {
 
     /// Returns how much space there is.
     pub fn usage(&self) -> Usage {
-        let (free, lent, all) = {
-            let state = self.lock();
-            (state.space.free(), state.lent.len() as u64, state.space.all())
-        };
-        let capacity = self.limit.min(all.saturating_add(self.room())).saturating_mul(SLOT_BYTES);
+        let room = self.room();
+        let state = self.lock();
+        let (free, lent, all) = (state.space.free(), state.lent.len() as u64, state.space.all());
+        let capacity = self.capacity(&state, room).saturating_mul(SLOT_BYTES);
         let (used, spare) = ((all - free - lent) * SLOT_BYTES, self.spare * SLOT_BYTES);
         Usage { free: free * SLOT_BYTES, used, capacity, spare }
     }

@@ -7,7 +7,7 @@
 
 use super::{Copyset, chunkserver_of, fault_of_store};
 use crate::metrics::NoSpaceCause;
-use crate::replica::server_state::space_notes::Holder;
+use crate::replica::server_state::space_estimates::Holder;
 use crate::state_machine::command::Command;
 use crate::store::map_history::Moment;
 use crate::store::{Reservation, Slabs, StoreError};
@@ -95,6 +95,13 @@ fn priority_of(op: ChunkOp, payload: usize, claimed: SpacePriority) -> SpacePrio
     }
 }
 
+/// A voter that would be full before this disk, which the leader would hear of only seconds later.
+struct FullerVoter {
+    disk: ChunkserverId,
+    /// The slots that this leader may take of it before they show in its reports.
+    share: u64,
+}
+
 /// A piece of a large change.
 struct Piece {
     range: ChunkRange,
@@ -140,6 +147,16 @@ impl Copyset {
             Verdict::Refuse(cause) => return Err(self.refusal_for_space(priority, cause)),
         }
 
+        let is_paced = lasting > 0 && priority <= SpacePriority::Guest;
+        let fuller = if is_paced { self.fuller_voters() } else { Vec::new() };
+        if fuller.iter().any(|voter| lasting > voter.share) {
+            return Ok(Admission::InPieces);
+        }
+        let unreported = |disk| self.server.space.lock().unreported(disk, Instant::now());
+        if fuller.iter().any(|voter| unreported(voter.disk) + lasting > voter.share) {
+            return Err(self.as_leader(LATER));
+        }
+
         let slabs = &store.disk().slabs;
         // Passing slots count too, or they would get a change refused whose lasting ones fit.
         if lasting > 0 && slabs.needs_pieces(priority, slots) {
@@ -153,6 +170,9 @@ impl Copyset {
         match reserved {
             Ok(reservation) => {
                 self.note_reserve_taken(command, priority, facts, lasting);
+                for voter in fuller {
+                    self.server.space.lock().note_admitted(voter.disk, lasting, Instant::now());
+                }
                 Ok(Admission::Whole(Some(reservation)))
             }
             // Soon the parts can be written in place.
@@ -323,7 +343,9 @@ impl Copyset {
         }
         if facts.members == Fullness::Full {
             for disk in self.full_voters() {
-                self.server.space.lock().note_taken(Holder::Disk(disk), lasting);
+                let mut notes = self.server.space.lock();
+                notes.note_taken(Holder::Disk(disk), lasting);
+                notes.note_admitted(disk, lasting, Instant::now());
             }
         }
     }
@@ -338,6 +360,26 @@ impl Copyset {
     fn note_freeing(&self) {
         let now = Instant::now();
         self.voters().for_each(|disk| self.server.space.lock().note_freeing(disk, now));
+    }
+
+    /// The others need no pacing, because this disk refuses guests in time for them.
+    fn fuller_voters(&self) -> Vec<FullerVoter> {
+        let fills = self.server.fills.load();
+        if fills.is_empty() {
+            return Vec::new();
+        }
+
+        let slabs = &self.shared.store.disk().slabs;
+        let own_room = slabs.fill_with(0).room();
+        let fuller = |disk: ChunkserverId| {
+            let share = slabs.share_of_peer(fills.get(&disk)?.room(), own_room)?;
+            Some(FullerVoter { disk, share })
+        };
+        // Asking for the voters costs more.
+        if !fills.keys().any(|disk| fuller(*disk).is_some()) {
+            return Vec::new();
+        }
+        self.voters().filter_map(fuller).collect()
     }
 
     fn full_voters(&self) -> Vec<ChunkserverId> {

@@ -41,7 +41,9 @@ impl Slabs {
     pub(super) fn measure_room(&self) {
         let for_others = HEADROOM + (self.claim)().later;
         let room = available(&self.dir).unwrap_or(0).saturating_sub(for_others) / SLOT_BYTES;
-        self.lock().room = room;
+        let mut state = self.lock();
+        state.room = room;
+        state.late_room_used = state.late_room_used.min(self.late.saturating_sub(room));
     }
 
     /// Returns how many bytes slabs must leave free.
@@ -68,7 +70,7 @@ impl Slabs {
         if self.remove_idle(2 * self.wanted_free()) {
             return true;
         }
-        if self.lock().space.free() >= self.wanted_free() {
+        if self.ordinary_free(&self.lock(), 0) >= self.wanted_free() {
             self.topped_up(&mut self.lock());
             return false;
         }
@@ -80,14 +82,16 @@ impl Slabs {
                 self.enter(&mut state, vec![Arc::clone(&slab)]);
                 state.space.free_all(slab.first);
                 state.room = state.room.saturating_sub(slab.slots.into());
-                if state.space.free() >= self.spare {
+                state.late_room_used = (state.late_room_used + u64::from(slab.slots))
+                    .min(self.late.saturating_sub(state.room));
+                if self.ordinary_free(&state, 0) >= self.spare {
                     self.topped_up(&mut state);
                 }
             }
             Err(error) => {
                 state.refused = Some((&error).into());
                 state.refusals += 1;
-                let is_full = state.space.free() < self.spare;
+                let is_full = self.ordinary_free(&state, 0) < self.spare;
                 if is_full && !std::mem::replace(&mut state.told, true) {
                     let free = state.space.free() * SLOT_BYTES;
                     let remedy = remedy(&error);

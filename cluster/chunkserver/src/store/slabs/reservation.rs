@@ -87,12 +87,20 @@ impl Slabs {
         (self.spare - kept.spare) + (self.late - kept.late)
     }
 
+    /// How many slots guests may take through this leader of a peer with `room` bytes, before its
+    /// reports show them. `None` if this disk, with `own_room` bytes, is full in time for it.
+    pub fn share_of_peer(&self, room: u64, own_room: u64) -> Option<u64> {
+        // The peer is taken to keep as many spare slots as this disk.
+        let open = room / SLOT_BYTES + self.reserve_slots(SpacePriority::Guest);
+        (open < own_room / SLOT_BYTES).then_some((open / PROMISERS).max(Self::PIECE_SLOTS.into()))
+    }
+
     /// How full the disk would be with all that is promised, and with `more` slots.
     pub fn fill_with(&self, more: u64) -> Fill {
         let state = self.lock();
         let all = state.space.all();
         let used = all - state.space.free() - state.lent.len() as u64 + state.promised + more;
-        let capacity = self.limit.min(all + state.room.saturating_sub(self.late));
+        let capacity = self.capacity(&state, state.room.saturating_sub(self.late));
         Fill::of_disk(used * SLOT_BYTES, capacity * SLOT_BYTES, self.spare * SLOT_BYTES)
     }
 
@@ -106,8 +114,9 @@ impl Slabs {
 
     /// Whether the disk is full, but checkpoints or merges may soon end that.
     pub fn is_full_for_now(&self) -> bool {
-        let free_soon = self.lock().space.free() + self.ending.load(Ordering::Relaxed);
-        self.full() && (free_soon >= self.spare || self.unmerged.load(Ordering::Relaxed) > 0)
+        let ending = self.ending.load(Ordering::Relaxed);
+        let has_enough_soon = self.ordinary_free(&self.lock(), ending) >= self.spare;
+        self.full() && (has_enough_soon || self.unmerged.load(Ordering::Relaxed) > 0)
     }
 
     /// Whether there are fewer free slots than there should always be.
@@ -117,7 +126,23 @@ impl Slabs {
 
     /// Returns why guests must be refused more space, if they must.
     fn refusal(&self, state: &State) -> Option<SlabRefusal> {
-        state.refused.filter(|_| state.space.free() < self.spare)
+        state.refused.filter(|_| self.ordinary_free(state, 0) < self.spare)
+    }
+
+    /// The free slots, with `more` of them, apart from the late ones. A slab that was made of the
+    /// late space must not give guests room.
+    pub(super) fn ordinary_free(&self, state: &State, more: u64) -> u64 {
+        (state.space.free() + more).saturating_sub(self.late_in_slabs(state))
+    }
+
+    /// The slots that there may be apart from the late ones, if slabs may grow by `room`.
+    pub(super) fn capacity(&self, state: &State, room: u64) -> u64 {
+        self.limit.min(state.space.all().saturating_add(room).saturating_sub(state.late_room_used))
+    }
+
+    /// How many of the late slots have become slabs.
+    fn late_in_slabs(&self, state: &State) -> u64 {
+        state.space.all().saturating_sub(self.limit).max(state.late_room_used).min(self.late)
     }
 
     /// The first quarter of the spare slots takes the writes that make the disk full.
@@ -147,6 +172,7 @@ impl Slabs {
         let new = if is_stuck { 0 } else { growth(kept.late) };
 
         let logged = self.logged.load(Ordering::Relaxed);
-        (state.space.free() + new).saturating_sub(kept.spare.max(logged))
+        let kept_in_slabs = self.late_in_slabs(state).saturating_sub(self.late - kept.late);
+        (state.space.free() + new).saturating_sub((kept.spare + kept_in_slabs).max(logged))
     }
 }

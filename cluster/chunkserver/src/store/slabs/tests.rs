@@ -229,6 +229,21 @@ fn each_priority_leaves_slots_of_a_full_disk_to_the_next() {
 }
 
 #[test]
+fn a_slab_of_the_late_space_gives_guests_no_room() {
+    // The second slab has two slots beyond the limit, so only a logged change gets it.
+    let (_dir, slabs) = serving(1, 510 * SLOT_BYTES);
+    let mut taken = take(&slabs, 256);
+    until("the second slab", || wait(slabs.until_free(1)).is_ok());
+    assert_eq!(slabs.usage().free, CHUNK);
+    until("full", || slabs.full());
+    assert!(slabs.reserve_for(SpacePriority::Guest, 1).is_err());
+    drop(slabs.reserve_for(SpacePriority::Reserve, 224).expect("deletions get the slab"));
+
+    slabs.end_names(taken.drain(..2));
+    assert!(!slabs.full());
+}
+
+#[test]
 fn the_fill_counts_what_is_promised() {
     let (_dir, slabs) = serving(1, 2 * CHUNK);
     take(&slabs, 200);

@@ -1,0 +1,158 @@
+//! What this server, as a leader, has taken and freed of disks and tenants that are full or about
+//! to be. Their reports come seconds late.
+//!
+//! Called by the copyset. Pure. Must not know: copysets, priorities. Invariants: `bounded`.
+
+use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::{ChunkserverId, TenantId};
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// How long a full disk may take to free slots, and this server to hear of that: a checkpoint,
+/// merges, and two heartbeats.
+const FREEING_TIME: Duration = Duration::from_secs(5);
+/// If slots are freed for so long and the disk stays full, guests wait no longer.
+const FREEING_MAX: Duration = Duration::from_secs(60);
+/// Slots that were admitted show in the reports within this time: two heartbeats, and some slack.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Admissions within this time are counted together.
+const COUNT_STEP: Duration = Duration::from_millis(100);
+
+/// Something that can be full.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Holder {
+    Disk(ChunkserverId),
+    Tenant(TenantId),
+}
+
+/// A series of changes that free slots, without a pause of [`FREEING_TIME`].
+#[derive(Clone, Copy)]
+struct Freeing {
+    first: Instant,
+    last: Instant,
+}
+
+/// Slots that were admitted at about one time.
+struct Admitted {
+    at: Instant,
+    slots: u64,
+}
+
+/// The estimates of one server.
+#[derive(Default)]
+pub(crate) struct SpaceEstimates {
+    /// Slots that were admitted since the holder became full, unless a report shows them freed.
+    taken: HashMap<Holder, u64>,
+    /// The used bytes of each full disk, by the first report that called it full.
+    used_when_full: HashMap<ChunkserverId, u64>,
+    /// The oldest first.
+    recent: HashMap<ChunkserverId, VecDeque<Admitted>>,
+    freeing: HashMap<ChunkserverId, Freeing>,
+}
+
+impl SpaceEstimates {
+    /// How many slots were admitted although the holder is full.
+    pub(crate) fn taken(&self, holder: Holder) -> u64 {
+        self.taken.get(&holder).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn note_taken(&mut self, holder: Holder, slots: u64) {
+        *self.taken.entry(holder).or_default() += slots;
+    }
+
+    /// Forgets what was taken of those that have room again.
+    pub(crate) fn keep_taken(&mut self, is_full: impl Fn(Holder) -> bool) {
+        self.taken.retain(|holder, _| is_full(*holder));
+        self.used_when_full.retain(|disk, _| is_full(Holder::Disk(*disk)));
+    }
+
+    /// How many slots were admitted for a disk that its reports may still lack.
+    pub(crate) fn unreported(&self, disk: ChunkserverId, now: Instant) -> u64 {
+        let all = self.recent.get(&disk).into_iter().flatten();
+        all.filter(|it| now.duration_since(it.at) < REPORT_DELAY).map(|it| it.slots).sum()
+    }
+
+    pub(crate) fn note_admitted(&mut self, disk: ChunkserverId, slots: u64, now: Instant) {
+        let recent = self.recent.entry(disk).or_default();
+        match recent.back_mut() {
+            Some(last) if now.duration_since(last.at) < COUNT_STEP => last.slots += slots,
+            _ => {
+                recent.retain(|it| now.duration_since(it.at) < REPORT_DELAY);
+                recent.push_back(Admitted { at: now, slots });
+            }
+        }
+    }
+
+    /// Takes the report of a full disk. No more of its reserve is gone than it has grown by.
+    pub(crate) fn note_used(&mut self, disk: ChunkserverId, used_bytes: u64, now: Instant) {
+        let first = *self.used_when_full.entry(disk).or_insert(used_bytes);
+        let grown = used_bytes.saturating_sub(first) / u64::from(CHUNK_PART_BYTES);
+        let most = grown + self.unreported(disk, now);
+        self.taken.entry(Holder::Disk(disk)).and_modify(|taken| *taken = most.min(*taken));
+    }
+
+    /// Notes that a disk is about to free slots.
+    pub(crate) fn note_freeing(&mut self, disk: ChunkserverId, now: Instant) {
+        self.freeing.retain(|_, it| now.duration_since(it.last) < FREEING_TIME);
+        self.freeing.entry(disk).or_insert(Freeing { first: now, last: now }).last = now;
+    }
+
+    /// Whether guests should wait for a full disk.
+    pub(crate) fn is_freeing(&self, disk: ChunkserverId, now: Instant) -> bool {
+        self.freeing.get(&disk).is_some_and(|it| {
+            now.duration_since(it.last) < FREEING_TIME && now.duration_since(it.first) < FREEING_MAX
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DISK: ChunkserverId = ChunkserverId::new(1);
+    const OTHER: ChunkserverId = ChunkserverId::new(2);
+
+    #[test]
+    fn the_wait_for_a_disk_that_frees_slots_has_an_end() {
+        let (mut notes, start) = (SpaceEstimates::default(), Instant::now());
+        notes.note_freeing(DISK, start);
+        assert!(notes.is_freeing(DISK, start) && !notes.is_freeing(OTHER, start));
+        assert!(!notes.is_freeing(DISK, start + FREEING_TIME));
+
+        for second in 1..=FREEING_MAX.as_secs() {
+            notes.note_freeing(DISK, start + Duration::from_secs(second));
+        }
+        assert!(!notes.is_freeing(DISK, start + FREEING_MAX));
+
+        let later = start + FREEING_MAX + FREEING_TIME;
+        notes.note_freeing(DISK, later);
+        assert!(notes.is_freeing(DISK, later));
+    }
+
+    #[test]
+    fn what_a_full_disk_has_freed_is_open_again() {
+        let (mut notes, start) = (SpaceEstimates::default(), Instant::now());
+        let bytes = |slots: u64| slots * u64::from(CHUNK_PART_BYTES);
+        notes.note_used(DISK, bytes(1000), start);
+        notes.note_taken(Holder::Disk(DISK), 50);
+        notes.note_admitted(DISK, 50, start);
+
+        let mut taken_after = |slots, now| {
+            notes.note_used(DISK, bytes(slots), now);
+            notes.taken(Holder::Disk(DISK))
+        };
+        assert_eq!(taken_after(1000, start), 50, "the report may lack them");
+        assert_eq!(taken_after(1070, start + REPORT_DELAY), 50);
+        assert_eq!(taken_after(1010, start + REPORT_DELAY), 10);
+    }
+
+    #[test]
+    fn a_reserve_is_whole_again_once_there_was_room() {
+        let (mut notes, disks) = (SpaceEstimates::default(), [DISK, OTHER].map(Holder::Disk));
+        for holder in [disks, disks].concat() {
+            notes.note_taken(holder, 3);
+        }
+        notes.keep_taken(|holder| holder == disks[0]);
+        assert_eq!(disks.map(|holder| notes.taken(holder)), [6, 0]);
+    }
+}
