@@ -262,7 +262,12 @@ impl<'a> Tree<'a> {
 
     /// The first runs of retired blocks.
     pub fn retired(&mut self, limit: usize) -> Result<Vec<Span>> {
-        Runs::Retired.scan(&self.0, 0).take(limit).collect()
+        self.retired_from(0, limit)
+    }
+
+    /// The same, without those that end before `address`.
+    pub fn retired_from(&mut self, address: u64, limit: usize) -> Result<Vec<Span>> {
+        Runs::Retired.scan(&self.0, address).take(limit).collect()
     }
 
     /// The bytes of all retired blocks.

@@ -104,7 +104,9 @@ async fn pass(shared: &Shared) -> Result<bool, StorageError> {
 
 /// Whether retired blocks should not wait until their fence is due.
 fn must_free(engine: &Engine) -> Result<bool, StorageError> {
-    let is_needed = engine.cleaning.must_free > engine.cleaning.completed;
+    let cleaning = &engine.cleaning;
+    let is_needed =
+        cleaning.must_free > cleaning.completed || cleaning.must_discard > cleaning.ended;
     Ok(engine.tree().retired_bytes()? > 0 && (is_needed || freeing::is_pressing(engine)?))
 }
 

@@ -20,6 +20,8 @@ pub(super) struct Cleaning {
     pub(super) begun: u64,
     pub(super) ended: u64,
     pub(super) completed: u64,
+    /// The last pass whose discards an allocation waits for. Grants are not in its way.
+    pub(super) must_discard: u64,
     /// The pass for which somebody waits.
     pub(super) awaited: u64,
     /// The same, for those who need free blocks and not only a lower count of a quota.
@@ -37,7 +39,7 @@ pub(super) struct Freeing {
     pub(super) begun: u64,
     pub(super) ended: u64,
     pub(super) awaited: u64,
-    /// The round that has ended got no fence.
+    /// The round that has ended got no fence, or no space for its commit.
     pub(super) has_failed: bool,
 }
 

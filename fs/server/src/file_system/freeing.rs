@@ -32,7 +32,7 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
             freeing.awaited >= freeing.begun
         });
 
-        let is_fenced = match round(&shared, is_awaited).await {
+        let is_freed = match round(&shared, is_awaited).await {
             Err(StorageError::Rows(error @ RowError::Damaged(_))) => {
                 let volume = shared.engine().opening.name.clone();
                 tracing::error!(volume, %error, "the space of deleted files can not be freed");
@@ -41,12 +41,12 @@ pub(super) async fn run(shared: Rc<Shared>) -> Result<Infallible, StorageError> 
             result => result?,
         };
         shared.update(|Engine { freeing, .. }| {
-            (freeing.ended, freeing.has_failed) = (freeing.begun, !is_fenced);
+            (freeing.ended, freeing.has_failed) = (freeing.begun, !is_freed);
         });
     }
 }
 
-/// Frees all that has been retired so far. Returns false if the fence has failed.
+/// Frees all that has been retired so far. Returns false if the fence or a commit hinders that.
 pub(super) async fn finish(shared: &Shared) -> bool {
     shared.sync().await;
     let round = shared.update(|Engine { freeing, .. }| {
@@ -63,7 +63,7 @@ pub(super) fn is_pressing(engine: &Engine) -> Result<bool, StorageError> {
     Ok(tree.is_mostly_retired()? || engine.store.pool.is_much_garbage(tree.retired_bytes()?))
 }
 
-/// Frees the retired ranges, unless their fence is not due. Returns false if that has failed.
+/// Frees the retired ranges, unless their fence is not due. Returns false if some have to wait.
 async fn round(shared: &Shared, is_awaited: bool) -> Result<bool, StorageError> {
     let is_due = {
         let engine = shared.engine();
@@ -73,15 +73,15 @@ async fn round(shared: &Shared, is_awaited: bool) -> Result<bool, StorageError> 
         return Ok(true);
     }
 
+    // Ranges before this address are discarded, but could not be freed.
+    let mut from = 0;
     loop {
         // The list comes first: what is retired later may be known under the next epoch.
-        let listed = shared.engine().tree().retired(FENCE_RANGES)?;
+        let listed = shared.engine().tree().retired_from(from, FENCE_RANGES)?;
         let has_more = listed.len() == FENCE_RANGES;
         // A crash could bring the files of the others back.
         let spans = shared.engine().store.durably_retired(listed);
-        if spans.is_empty() {
-            return Ok(true);
-        }
+        let Some(end) = spans.last().map(|last| last.end()) else { return Ok(from == 0) };
         if !lending::fence(shared).await? {
             return Ok(false);
         }
@@ -90,20 +90,25 @@ async fn round(shared: &Shared, is_awaited: bool) -> Result<bool, StorageError> 
         shared.update_quietly(|engine| engine.store.reads_ended()).await;
         let spans = widen(shared, &spans).await?;
         let discarded = discard(shared, spans).await?;
-        free(shared, &discarded).await?;
+        if !free(shared, &discarded).await? {
+            from = end + 1;
+        }
         if !has_more || discarded.is_empty() {
-            return Ok(true);
+            return Ok(from == 0);
         }
     }
+}
+
+/// A commit may be waiting for the next discards, or a checkpoint that leaves no room for changes.
+fn may_maintain_or_lacks_space(engine: &Engine) -> bool {
+    engine.may_maintain() || engine.store.io().refusal() == Some(Fault::NoSpace)
 }
 
 /// Adds the free blocks that share a part with the spans, or small files would return no space.
 async fn widen(shared: &Shared, spans: &[Span]) -> Result<Vec<Span>, StorageError> {
     let mut wide = Vec::new();
     for step in spans.chunks(STEP_RANGES) {
-        // A commit may be waiting for these spans, or a checkpoint that leaves no room for changes.
-        let is_refused = |engine: &Engine| engine.store.io().refusal() == Some(Fault::NoSpace);
-        shared.until(|engine| engine.may_maintain() || is_refused(engine)).await;
+        shared.until(may_maintain_or_lacks_space).await;
         wide.extend(shared.update(|engine| {
             if engine.may_maintain() {
                 engine.maintain(|tree| tree.widen_retired(step))
@@ -125,13 +130,17 @@ async fn discard(shared: &Shared, spans: Vec<Span>) -> Result<Vec<Span>, Storage
     Ok(discarded)
 }
 
-async fn free(shared: &Shared, spans: &[Span]) -> Result<(), StorageError> {
+/// Returns false if some spans stay retired, because no change is possible without more space.
+async fn free(shared: &Shared, spans: &[Span]) -> Result<bool, StorageError> {
     for step in spans.chunks(STEP_RANGES) {
-        let free = |engine: &mut Engine| engine.maintain(|tree| tree.free(step));
-        shared.update_when(Engine::may_maintain, free).await?;
+        shared.until(may_maintain_or_lacks_space).await;
+        if !shared.engine().may_maintain() {
+            return Ok(false);
+        }
+        shared.update(|engine| engine.maintain(|tree| tree.free(step)))?;
         shared.engine().opening.metrics.freed_bytes.inc_by(step.iter().map(|it| it.length).sum());
         // Requests of mounts get their turn.
         tokio::task::yield_now().await;
     }
-    Ok(())
+    Ok(true)
 }

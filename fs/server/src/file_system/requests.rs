@@ -23,6 +23,8 @@ const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
 const SILENT_WAIT_LIMIT: Duration = Duration::from_secs(4);
 /// The same while mounts have grants, which they give back after 5 s without a direct write.
 const GRANT_WAIT_LIMIT: Duration = Duration::from_secs(8);
+/// Longest wait of an allocation for reports, while the pool has some room.
+const REPORT_WAIT_LIMIT: Duration = Duration::from_secs(8);
 /// Longest wait of a change for the tier to make room.
 const UPLOAD_WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// The lease on a listing of a directory in which another mount is at work. It is enough for
@@ -249,7 +251,13 @@ impl Execution<'_> {
                 wait.pass = pass;
             }
             // An allocation takes no blocks, and counts grants and retired blocks as free.
-            let is_allocation = matches!(change, Change::Fallocate(call) if !call.punches);
+            let allocated_bytes = match change {
+                Change::Fallocate(call) if !call.punches => Some(call.length),
+                _ => None,
+            };
+            let is_allocation = allocated_bytes.is_some();
+            let exceeds_room =
+                errno == Errno::NoSpace && allocated_bytes > Some(engine.store.pool.room().guests);
             let is_pool_full = engine.store.pool.is_full();
             let is_volume_full = errno == Errno::NoSpace && !is_pool_full && !is_allocation;
             wait.is_for_uploads = is_volume_full
@@ -273,13 +281,18 @@ impl Execution<'_> {
             if last_pass >= wait.pass || is_in_vain {
                 let is_late =
                     is_in_vain || (is_hindered && self.now > wait.since + SILENT_WAIT_LIMIT);
-                let is_expected =
-                    errno == Errno::NoSpace && engine.store.pool.is_room_expected(self.now);
+                let awaits_report =
+                    is_pool_full || (exceeds_room && self.now < wait.since + REPORT_WAIT_LIMIT);
+                let is_expected = errno == Errno::NoSpace
+                    && awaits_report
+                    && engine.store.pool.is_room_expected(self.now);
                 return (is_expected && !is_late).then_some(Outcome::Blocked);
             }
             engine.cleaning.awaited = engine.cleaning.awaited.max(wait.pass);
             if is_volume_full || (errno == Errno::NoSpace && is_pool_full) {
                 engine.cleaning.must_free = engine.cleaning.must_free.max(wait.pass);
+            } else if exceeds_room {
+                engine.cleaning.must_discard = engine.cleaning.must_discard.max(wait.pass);
             }
             return Some(Outcome::Blocked);
         }

@@ -159,9 +159,9 @@ impl PoolRoom {
         }
     }
 
-    /// Whether the pool may be full only because the reports are old.
+    /// Whether the reports may still lack the room of a discard.
     pub(crate) fn is_room_expected(&self, now: Moment) -> bool {
-        self.is_full() && Some(now) < self.expected_until
+        Some(now) < self.expected_until
     }
 }
 

@@ -140,6 +140,54 @@ async fn a_commit_that_lacks_space_gets_that_of_retired_blocks() {
 }
 
 #[tokio::test]
+async fn a_commit_that_lacks_space_gets_what_was_retired_during_a_discard() {
+    let server = Server::format(SIZE).await;
+    let mut mount = server.mount(1).await;
+    let (small, large) = (mount.file_of("a", 0).await, mount.file_of("b", 4).await);
+    mount.change(append(small, vec![1; 200_000])).await.unwrap();
+    mount.sync().await;
+
+    server.volume.do_discards_hang.send_replace(true);
+    mount.change(truncate(small)).await.unwrap();
+    until(|| server.volume.do_discards_hang.receiver_count() > 0).await;
+    mount.change(truncate(large)).await.unwrap();
+    mount.sync().await;
+
+    server.volume.pool.lock().leave_no_reserve();
+    mount.begin(mebibyte(small));
+    let status = server.file_system.status();
+    until(|| status.borrow().obstacle.as_ref().is_some_and(|it| it.contains("reserve"))).await;
+    server.volume.do_discards_hang.send_replace(false);
+
+    let written = timeout(PATIENCE, mount.answer()).await.expect("is answered");
+    assert!(matches!(written, Ok(_) | Err(Errno::NoSpace)), "{written:?}");
+    mount.sync().await;
+}
+
+#[tokio::test]
+async fn an_allocation_waits_for_the_report_of_what_was_just_deleted() {
+    let server = Server::format(SIZE).await;
+    let mut mount = server.mount(1).await;
+    let (_, ino) = (mount.file_of("a", 4).await, mount.file_of("b", 0).await);
+    let pool = &server.volume.pool;
+    pool.lock().leave_room(2 * MIB);
+    pool.lock().is_reported = true;
+    let report = pool.lock().room();
+    pool.lock().old_report = report;
+    mount.change(Change::Unlink(link("a"))).await.unwrap();
+    mount.sync().await;
+
+    let report_late = async {
+        until(|| pool.lock().discarded_bytes >= 3 * MIB).await;
+        sleep(Duration::from_millis(300)).await;
+        pool.lock().old_report = None;
+    };
+    let call = Fallocate { ino, offset: 0, length: 3 * MIB, punches: false, keeps_size: true };
+    let (allocated, ()) = tokio::join!(mount.in_time(Change::Fallocate(call)), report_late);
+    assert!(allocated.is_ok(), "{allocated:?}");
+}
+
+#[tokio::test]
 async fn direct_overwrites_never_fill_the_pool_with_garbage() {
     let volume = MemoryVolume::new(SIZE);
     spline_fileserver::format(volume.clone(), ORIGIN).await.unwrap();

@@ -17,6 +17,8 @@ pub(crate) struct MemoryPool {
     limit: Option<u64>,
     /// Whether the file server is told the room.
     pub(crate) is_reported: bool,
+    /// It is told this instead of the present room.
+    pub(crate) old_report: Option<Room>,
     pub(crate) discarded_bytes: u64,
 }
 
@@ -27,6 +29,13 @@ impl MemoryPool {
 
     pub(crate) fn leave_room(&mut self, bytes: u64) {
         self.limit = Some(self.used_bytes() + bytes);
+    }
+
+    /// Other volumes fill it to 95 %, and the file server is told.
+    pub(crate) fn fill_nearly(&mut self) {
+        self.other_bytes += 950 << 20;
+        self.leave_room(50 << 20);
+        self.is_reported = true;
     }
 
     pub(crate) fn leave_no_reserve(&mut self) {
@@ -42,7 +51,8 @@ impl MemoryPool {
 
     pub(crate) fn room(&self) -> Option<Room> {
         let fill = Fill { used: self.used_bytes(), limit: self.limit? };
-        self.is_reported.then(|| Room { guests: fill.room(), background: fill.background_room() })
+        let room = Room { guests: fill.room(), background: fill.background_room() };
+        self.is_reported.then_some(self.old_report.unwrap_or(room))
     }
 
     pub(crate) fn take(&mut self, priority: SpacePriority, span: Span) -> Result<(), Fault> {

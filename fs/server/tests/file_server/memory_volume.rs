@@ -25,6 +25,7 @@ pub(crate) struct MemoryVolume {
     blocks: Mutex<Blocks>,
     pub(crate) is_frozen: watch::Sender<bool>,
     pub(crate) do_reads_hang: watch::Sender<bool>,
+    pub(crate) do_discards_hang: watch::Sender<bool>,
     pub(crate) pool: Mutex<MemoryPool>,
     /// It lends this epoch, unless that is 0.
     pub(crate) epoch: Mutex<u64>,
@@ -99,6 +100,7 @@ impl Volume for MemoryVolume {
     fn discard(&self, range: ByteRange) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
             self.thawed().await;
+            self.do_discards_hang.subscribe().wait_for(|hang| !hang).await.unwrap();
             let indexes = range.offset() as usize / BLOCK..range.end() as usize / BLOCK;
             self.blocks.lock().extract_if(indexes, |_, _| true).for_each(drop);
             self.pool.lock().discard(Span::between(range.offset(), range.end()));

@@ -167,6 +167,24 @@ async fn the_way_back_fetches_everything_and_empties_the_store() {
 }
 
 #[tokio::test]
+async fn the_way_back_pauses_while_the_pool_is_nearly_full() {
+    let (server, tier, mut mount, [a, _]) = start().await;
+    let fetched = TierEvent::Fetched(TierMode::Leaving as u64);
+    server.volume.pool.lock().fill_nearly();
+    // The server looks at the room after each commit.
+    mount.create("c").await;
+    mount.query(Query::Sync).await.unwrap();
+
+    *tier.mode.lock() = Some(TierMode::Leaving);
+    until(|| server.tier_status().obstacle.is_some_and(|text| text.contains("nearly full"))).await;
+    assert!(!tier.events.borrow().contains(&fetched));
+    assert_eq!(mount.query(read(a)).await, Ok(Value::Bytes(data(0))));
+
+    server.volume.pool.lock().leave_room(SIZE);
+    until(|| tier.events.borrow().contains(&fetched)).await;
+}
+
+#[tokio::test]
 async fn a_copy_of_the_volume_reports_the_tier_as_foreign_and_reads_it() {
     let (first, tier, _mount, [a, _]) = start().await;
     let (volume, of_copy) = (first.volume.copy(), tier.of_copy());
