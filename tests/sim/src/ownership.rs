@@ -2,9 +2,11 @@
 //! `background_never_fills` and `full_is_local` for each refused write.
 //!
 //! Whoever writes notes beforehand the most that this can take. So the count is never too low, and
-//! it knows nothing of transfers, hidden snapshots or other garbage.
+//! it knows nothing of transfers, hidden snapshots or other garbage. The limit is that of the
+//! smallest disk, which has at most one replica of all data.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Node, Role};
+use crate::plan::Scenario;
 use crate::{coverage, kernel, trace};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +15,9 @@ use std::time::Duration;
 
 /// The capacity of a small disk. A third of it is its spare.
 pub(crate) const SMALL_CAPACITY: &str = "48M";
-/// What guests may take of such a disk, or of a tenant's limit.
+/// That of the larger disks, where they are unequal.
+const LARGE_CAPACITY: &str = "96M";
+/// What guests may take of a small disk, or of a tenant's limit.
 pub(crate) const LIMIT_SLOTS: u64 = 512;
 /// So many slots may wait for a checkpoint or a merge that frees them.
 pub(crate) const PASSING_SLOTS: u64 = 32;
@@ -53,6 +57,19 @@ pub(crate) fn share(percent: u64) -> u64 {
     LIMIT_SLOTS * percent / 100
 }
 
+impl Cluster {
+    /// The capacity of a chunkserver's disk.
+    pub(crate) fn capacity_of(&self, node: &Node) -> &'static str {
+        let others = self.with_role(Role::Chunkserver).filter(|it| !self.is_victim(it));
+        let is_peer = others.take(self.plan.replicas as usize - 1).any(|it| it.host == node.host);
+        match self.plan.small_disks.map(|small| small.scenario) {
+            Some(Scenario::SmallFollower) if is_peer => LARGE_CAPACITY,
+            Some(Scenario::SpareDisks) if is_peer || self.is_victim(node) => LARGE_CAPACITY,
+            _ => self.plan.capacity,
+        }
+    }
+}
+
 impl Ownership {
     /// Notes that `holder` may take so many more slots.
     pub(crate) fn add(&self, account: Account, holder: impl Display, slots: u64) {
@@ -64,6 +81,11 @@ impl Ownership {
         if let Some(claim) = self.claims.borrow_mut().get_mut(&holder.to_string()) {
             claim.deleted_at = Some(kernel::now());
         }
+    }
+
+    /// Notes that what `holder` has is garbage, and so explains no refusal from now on.
+    pub(crate) fn note_garbage(&self, holder: impl Display) {
+        self.claims.borrow_mut().remove(&holder.to_string());
     }
 
     /// The slots of what is not deleted.

@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, Role, block_on, direct};
 use crate::faults::{Fault, Faults};
 use crate::kernel::{self, HostId, SHARED_DIR};
 use crate::operator::{self, Progress, Step};
+use crate::ownership::SMALL_CAPACITY;
 use crate::plan::{FIRST_TENANT_SEED, Plan, one_of};
 use crate::trace::{self, Detail};
 use crate::{allocator, coverage, encryption, sectors, write_order};
@@ -44,9 +45,9 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let (watched, seen) = (Rc::clone(&cluster), Rc::clone(&progress));
         direct(move || watch(&watched, &seen));
 
-        // Only the first site has small disks.
-        let roomy = Plan { capacity: "0", ..cluster.plan.clone() };
-        let second = roomy.has_sites.then(|| Cluster::start(roomy, "b-"));
+        let capacity = if cluster.plan.has_small_standby() { SMALL_CAPACITY } else { "0" };
+        let standby = Plan { capacity, ..cluster.plan.clone() };
+        let second = standby.has_sites.then(|| Cluster::start(standby, "b-"));
         let all = Vec::from_iter([Rc::clone(&cluster)].into_iter().chain(second));
         let disturbed = all.clone();
         let begin_faults =

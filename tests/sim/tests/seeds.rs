@@ -60,7 +60,7 @@ fn pools_quotas_and_the_trash_hold_under_faults() {
 /// `replaced-map-is-compared`
 #[test]
 fn a_scrub_finds_no_difference_while_a_peer_installs_a_transfer() {
-    reach(21_474_837_044, &["step.Scrub", "path.replica_transfer"]);
+    reach(21_474_837_044, &["scenario.Restore", "step.Scrub", "path.replica_transfer"]);
 }
 
 /// `former-leader-finds-difference`
@@ -190,13 +190,15 @@ fn a_mirror_keeps_its_point_through_a_split_brain() {
     reach_with(17_179_869_185..17_179_869_189, &["check.point", "check.split_snapshot"]);
 }
 
-/// The last digit of a seed selects the scenario, and an odd digit before it limits a tenant.
+/// A seed modulo 16 selects the scenario. A test above has a seed of the restore.
 mod small_disks {
     use super::*;
 
-    const FIRST: u64 = 5 << 32;
-    /// Seeds that differ by this have the same scenario and the same kind of limit.
-    const PERIOD: usize = 20;
+    /// Seeds that differ by this have the same scenario, and one of them has its variant.
+    const VARIANT: u64 = 16;
+    /// The first seed that has no variant.
+    const FIRST: u64 = (5 << 32) + VARIANT;
+    const PERIOD: usize = 2 * VARIANT as usize;
     const SPARE_SEEDS: usize = 8;
 
     fn reach_in(scenario: u64, counters: &[&str]) {
@@ -224,18 +226,13 @@ mod small_disks {
     }
 
     #[test]
-    fn a_restore_that_does_not_fit_is_refused() {
-        reach_in(4, &["scenario.Restore", "refusal.Restore"]);
-    }
-
-    #[test]
     fn a_full_pool_affects_no_other() {
         reach_in(5, &["refusal.SecondPool", "check.full_neighbour"]);
     }
 
     #[test]
     fn a_full_tenant_affects_no_other_and_may_discard() {
-        reach_in(15, &["refusal.Tenant", "check.full_neighbour", "check.discard_when_full"]);
+        reach_in(VARIANT + 5, &["refusal.Tenant", "check.discard_when_full"]);
     }
 
     #[test]
@@ -250,17 +247,47 @@ mod small_disks {
 
     #[test]
     fn files_of_a_full_tenant_are_removed() {
-        reach_in(17, &["refusal.program", "refusal.Tenant", "check.rm_when_full"]);
+        reach_in(VARIANT + 7, &["refusal.program", "refusal.Tenant", "check.rm_when_full"]);
     }
 
     #[test]
     fn a_mirror_without_its_line_does_not_fill_a_tenant() {
-        reach_in(18, &["scenario.MirrorOutage", "path.mirror_gave_up"]);
+        reach_in(VARIANT + 8, &["scenario.MirrorOutage", "path.mirror_gave_up"]);
     }
 
     #[test]
     fn a_nearly_full_primary_catches_up() {
         reach_in(9, &["scenario.NearlyFullPrimary"]);
+    }
+
+    #[test]
+    fn a_move_that_does_not_fit_leaves_room_for_guests() {
+        reach_in(10, &["scenario.Move"]);
+    }
+
+    #[test]
+    fn a_full_follower_stops_guests_and_applies_deletions() {
+        reach_in(11, &["scenario.SmallFollower", "path.guest_refused_by_member"]);
+    }
+
+    #[test]
+    fn a_rebuild_without_room_says_so_and_begins_after_a_deletion() {
+        reach_in(VARIANT + 12, &["scenario.SpareDisks", "check.no_room"]);
+    }
+
+    #[test]
+    fn the_trash_gives_a_guest_its_oldest_volume_and_no_more() {
+        reach_in(13, &["scenario.Trash", "path.trash_purged_for_space"]);
+    }
+
+    #[test]
+    fn deleted_space_comes_back_after_a_restore_of_the_metadata() {
+        reach_in(14, &["scenario.RestoredMetadata"]);
+    }
+
+    #[test]
+    fn a_round_gives_way_to_the_guests_of_a_standby_and_goes_on_later() {
+        reach_in(15, &["scenario.FullStandby"]);
     }
 }
 

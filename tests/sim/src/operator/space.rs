@@ -5,17 +5,23 @@ mod copies;
 mod disks;
 mod files;
 mod filler;
+mod moves;
 mod neighbours;
+mod restored_metadata;
+mod spare_disks;
+mod trash;
 
 pub(super) use filler::Filler;
 
 use super::calls::Calls;
 use super::pools;
 use super::servers::Servers;
+use crate::cluster::Node;
 use crate::ownership::{Account, LIMIT_SLOTS, Ownership, PASSING_SLOTS, share};
 use crate::plan::{Scenario, SmallDisks};
 use crate::{coverage, kernel, trace};
 use anyhow::ensure;
+use spline_admin::disks::DiskAction;
 use spline_admin::states::ServerState;
 use spline_admin::tenants::TenantChanges;
 use spline_admin::volumes::Filter;
@@ -62,7 +68,16 @@ pub(super) async fn run(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl
             Scenario::FullNeighbour => neighbours::run(space, begin_faults).await,
             Scenario::FileGarbage => files::make_garbage(space, begin_faults).await,
             Scenario::FullFileSystem => files::run_out_of_space(space, begin_faults).await,
-            Scenario::MirrorOutage | Scenario::NearlyFullPrimary => unreachable!("needs two sites"),
+            Scenario::Move => moves::run(space, begin_faults).await,
+            Scenario::SmallFollower => disks::fill_follower(space, servers, begin_faults).await,
+            Scenario::SpareDisks => spare_disks::run(space, servers, begin_faults).await,
+            Scenario::Trash => trash::run(space, begin_faults).await,
+            Scenario::RestoredMetadata => {
+                restored_metadata::run(space, servers, begin_faults).await;
+            }
+            Scenario::MirrorOutage | Scenario::NearlyFullPrimary | Scenario::FullStandby => {
+                unreachable!("needs two sites")
+            }
         }
     };
     space.observe(Box::pin(scenario)).await;
@@ -175,10 +190,14 @@ impl Space {
     }
 
     /// Calls `step` with 0, 1 and so on, until the garbage of those calls would not fit.
-    pub(super) async fn make_garbage(&self, mut step: impl AsyncFnMut(u64)) {
+    pub(super) async fn make_garbage(&self, step: impl AsyncFnMut(u64)) {
+        self.overfill(self.ownership().owned(self.account), step).await;
+    }
+
+    /// Likewise, for an account that has `used` slots with its garbage.
+    async fn overfill(&self, used: u64, mut step: impl AsyncFnMut(u64)) {
         let [slow_from, end] = GARBAGE_PERCENTS.map(share);
-        let fills =
-            (self.ownership().owned(self.account)..end).step_by(GARBAGE_STEP_SLOTS as usize);
+        let fills = (used..end).step_by(GARBAGE_STEP_SLOTS as usize);
         for (number, fill) in (0..).zip(fills) {
             if fill >= slow_from {
                 self.until_calm().await;
@@ -186,6 +205,13 @@ impl Space {
             }
             step(number).await;
         }
+    }
+
+    /// Repeats an action on a disk until it is accepted.
+    async fn mark(&self, node: &Node, action: DiskAction) {
+        let address = node.address().to_string();
+        let mark = async || self.calls.mds.mark_disks(action, &address).await;
+        self.calls.persist(&format!("mark the disk of {}", node.name), mark).await;
     }
 
     /// Waits until a volume with its snapshots stores at most so many slots.
@@ -200,7 +226,13 @@ impl Space {
     }
 
     /// Deletes a volume, and waits until its disks have only what users still own.
-    async fn delete(&self, filler: Filler) {
+    pub(super) async fn delete(&self, filler: Filler) {
+        let name = filler.name.clone();
+        self.get_space_back(&name, filler.delete()).await;
+    }
+
+    /// Likewise, with another way to delete it.
+    async fn get_space_back(&self, name: &VolumeName, deletion: impl Future<Output = ()>) {
         let is_second = self.account == Account::SecondPool;
         let owned = |account: Account| self.ownership().owned(account);
         let has_come_back = async || {
@@ -218,9 +250,9 @@ impl Space {
             Ok(())
         };
 
-        let what = format!("delete {} and get its space back", filler.name);
+        let what = format!("delete {name} and get its space back");
         let deleted = async {
-            filler.delete().await;
+            deletion.await;
             self.calls.persist("see the disks get emptier", has_come_back).await;
         };
         self.within_limit("deleting_works", &what, deleted).await;

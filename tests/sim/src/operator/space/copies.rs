@@ -39,7 +39,7 @@ pub(super) async fn wait_until_flat(calls: &Calls, name: &VolumeName) {
     calls.persist(&format!("see {name} without layers"), is_flat).await;
 }
 
-fn is_for_space(error: &Error) -> bool {
+pub(super) fn is_for_space(error: &Error) -> bool {
     matches!(error, Error::Refused { code, .. } if format!("{code:?}") == "ResourceExhausted")
 }
 

@@ -1,4 +1,5 @@
-//! The scenarios in which a small disk returns, dies or is replaced, and the check of `catches_up`.
+//! The scenarios in which one of three disks returns, dies, is replaced or is the smallest, and the
+//! check of `catches_up`.
 
 use super::Space;
 use super::neighbours::FullVolume;
@@ -7,6 +8,7 @@ use crate::operator::servers::Servers;
 use crate::ownership::share;
 use crate::plan::{chance, up_to};
 use anyhow::ensure;
+use spline_admin::disks::DiskAction;
 use spline_admin::states::ServerState;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -24,8 +26,10 @@ const PARTS_WITH_HOLES: u64 = 32;
 const ROUNDS: u64 = 16;
 /// The fill before those rounds.
 const PERCENT_BEFORE_ROUNDS: u64 = 45;
-/// The fill with which a dead disk is replaced.
-const PERCENT_AFTER_DEATH: u64 = 50;
+/// The fill at which a disk must catch up after all was full.
+const PERCENT_AFTER_FULL: u64 = 50;
+/// Longer than a run.
+const MAINTENANCE_SECONDS: u32 = 600;
 
 /// A disk is away while all data is overwritten. Its old data and the new do not both fit.
 pub(super) async fn let_return(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
@@ -58,8 +62,33 @@ pub(super) async fn let_die(space: &Space, servers: &Servers, begin_faults: impl
     full.empty(space).await;
 
     let filler = space.fill_to(0).await;
-    filler.write_until_accepted(0..share(PERCENT_AFTER_DEATH)).await;
+    filler.write_until_accepted(0..share(PERCENT_AFTER_FULL)).await;
     servers.replace(outage).await;
+    see_caught_up(space, servers).await;
+    filler.close().await;
+}
+
+/// The leaders have room, so only what they hear of the smallest disk stops the guest. That disk
+/// must then apply the deletions, which follow in the log what has filled it.
+pub(super) async fn fill_follower(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
+    let (calls, smallest) = (&space.calls, servers.victim());
+    space.mark(smallest, DiskAction::Maintain(MAINTENANCE_SECONDS)).await;
+    let leads_nothing = async || {
+        let (status, address) = (servers.healthy().await?, smallest.address().to_string());
+        let leads = status.chunkservers.iter().any(|it| it.address == address && it.leaders > 0);
+        ensure!(!leads, "it still leads");
+        Ok(())
+    };
+    calls.persist("see the smallest disk follow", leads_nothing).await;
+
+    let full = FullVolume::prepare(space).await;
+    full.filler.take_all_space().await;
+    space.mark(smallest, DiskAction::Keep).await;
+    begin_faults();
+    full.empty(space).await;
+
+    let filler = space.fill_to(0).await;
+    filler.write_until_accepted(0..share(PERCENT_AFTER_FULL)).await;
     see_caught_up(space, servers).await;
     filler.close().await;
 }

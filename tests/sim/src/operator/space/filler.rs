@@ -46,7 +46,11 @@ fn range(offset: u64, length: u64) -> ByteRange {
 }
 
 impl Filler {
-    pub(super) async fn create(calls: &Rc<Calls>, account: Account, prefix: &str) -> Self {
+    pub(in crate::operator) async fn create(
+        calls: &Rc<Calls>,
+        account: Account,
+        prefix: &str,
+    ) -> Self {
         let (name, pool) =
             (calls.new_name(prefix), (account == Account::SecondPool).then(pools::second_pool));
         let spec = VolumeSpec {
@@ -59,6 +63,12 @@ impl Filler {
         let open = OpenVolume::new(calls, &name, &calls.unique("gateway")).await;
         let (blocks, unshared, requests) = Default::default();
         Self { calls: Rc::clone(calls), name, account, open, blocks, unshared, requests }
+    }
+
+    /// The id of its volume, which outlasts the name.
+    pub(super) async fn id(&self) -> u64 {
+        let find = async || self.calls.mds.get(&self.name).await;
+        self.calls.persist(&format!("find {}", self.name), find).await.id
     }
 
     /// The part after the last one that was written.
@@ -113,7 +123,7 @@ impl Filler {
     }
 
     /// Writes so many new parts. Returns false after the first refusal.
-    pub(super) async fn grow(&self, parts: u64) -> bool {
+    pub(crate) async fn grow(&self, parts: u64) -> bool {
         let end = self.end();
         if end + parts > PARTS {
             let state = self.calls.cluster.ownership.describe();
@@ -208,10 +218,20 @@ impl Filler {
 
     /// Deletes it with its snapshots.
     pub(super) async fn delete(self) {
+        self.remove().await;
+        self.calls.cluster.ownership.note_deleted(&self.name);
+    }
+
+    /// Deletes it while the cluster has a trash. Only [`Self::check_copy`] works afterwards.
+    pub(super) async fn move_to_trash(&self) {
+        self.remove().await;
+        self.calls.cluster.ownership.note_garbage(&self.name);
+    }
+
+    async fn remove(&self) {
         let Self { calls, name, open, .. } = self;
         open.engine.close().await;
-        let volumes = Volumes::new(&calls);
-        calls.persist(&format!("delete {name}"), async || volumes.remove(&name).await).await;
-        calls.cluster.ownership.note_deleted(&name);
+        let volumes = Volumes::new(calls);
+        calls.persist(&format!("delete {name}"), async || volumes.remove(name).await).await;
     }
 }
