@@ -11,7 +11,6 @@ use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;
-use spline_types::space::{BACKGROUND_PERCENT, SpacePriority};
 use spline_types::{ByteRange, ByteSize, Fault, SnapshotName, VolumeName};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -68,8 +67,7 @@ impl<'a> Target<'a> {
             rustix::system::uname().nodename().to_string_lossy(),
             unique()
         );
-        let writer = cluster.data.open_writer(name, &holder).await.map_err(refusal)?;
-        let writer = Arc::new(writer.with_priority(SpacePriority::Background));
+        let writer = Arc::new(cluster.data.open_writer(name, &holder).await.map_err(refusal)?);
         let zeros_from = writer.geometry().size;
         Ok(Self {
             cluster,
@@ -188,13 +186,10 @@ impl<'a> Target<'a> {
 }
 
 /// What to do about a write that has failed.
-fn advice(fault: Fault) -> String {
+fn advice(fault: Fault) -> &'static str {
     match fault {
-        Fault::NoSpace => format!(
-            "a load stops when its pool or tenant is {BACKGROUND_PERCENT} % full, so that guests \
-             can go on; free space first, see spline df"
-        ),
-        _ => "can not write the volume, see spline cluster status".to_owned(),
+        Fault::NoSpace => "the volume's pool or tenant is full; free space first, see spline df",
+        _ => "can not write the volume, see spline cluster status",
     }
 }
 
