@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -28,7 +28,9 @@ const PING_AFTER: Duration = Duration::from_secs(3);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Longer messages pay the rate limit, in pieces of this size. So mirrors take turns.
 const PIECE_BYTES: usize = 16 << 10;
-/// Shorter ones are heartbeats, and do not wait.
+/// The pieces without a rate limit: as much as TLS takes at once.
+const UNLIMITED_PIECE_BYTES: usize = 64 << 10;
+/// Shorter messages are heartbeats, and do not wait.
 const FREE_BYTES: usize = 1 << 10;
 /// Longest wait for the other end to read a refusal.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
@@ -42,6 +44,7 @@ pub(super) struct Connection {
     outbox: mpsc::Sender<Vec<u8>>,
     inbox: mpsc::Receiver<Kind>,
     end: ConnectionEnd,
+    progress: Arc<Notify>,
     /// The revision of this cluster's policy that the other end has got.
     told_revision: Option<u64>,
     _task: AbortOnDropHandle<()>,
@@ -82,21 +85,28 @@ impl Connection {
         let ((outbox, mut to_send), (received, inbox)) = (mpsc::channel(1), mpsc::channel(unread));
         let (ended, end) = watch::channel(None);
         let (services, own) = (Arc::clone(services), Arc::clone(site));
+        let progress = Arc::new(Notify::new());
+        let sent = Arc::clone(&progress);
 
         let _task = spawn(async move {
             let (reader, writer) = tokio::io::split(io);
             let Err(error) = tokio::select! {
                 failed = read(&services, &own, reader, &received) => failed,
-                failed = write(&services, &own, writer, &mut to_send) => failed,
+                failed = write(&services, &own, writer, &mut to_send, &sent) => failed,
             };
             ended.send_replace(Some(format!("{error:#}")));
         });
         let (site, end) = (Arc::clone(site), ConnectionEnd(end));
-        Self { site, peer, outbox, inbox, end, told_revision: None, _task }
+        Self { site, peer, outbox, inbox, end, progress, told_revision: None, _task }
     }
 
     pub(super) fn end(&self) -> ConnectionEnd {
         self.end.clone()
+    }
+
+    /// Is notified whenever the line has taken a piece of a message that is no heartbeat.
+    pub(super) fn progress(&self) -> Arc<Notify> {
+        Arc::clone(&self.progress)
     }
 
     /// Returns when the message is queued.
@@ -189,6 +199,7 @@ async fn write(
     site: &Site,
     mut writer: WriteHalf<Io>,
     outbox: &mut mpsc::Receiver<Vec<u8>>,
+    progress: &Notify,
 ) -> Result<Infallible> {
     loop {
         let frame = match timeout(PING_AFTER, outbox.recv()).await {
@@ -196,14 +207,19 @@ async fn write(
             Err(_) => encode(None),
         };
 
-        let piece_bytes = if site.rate_limiter.has_limit() { PIECE_BYTES } else { frame.len() };
+        let is_long = frame.len() > FREE_BYTES;
+        let piece_bytes =
+            if site.rate_limiter.has_limit() { PIECE_BYTES } else { UNLIMITED_PIECE_BYTES };
         for piece in frame.chunks(piece_bytes) {
-            if frame.len() > FREE_BYTES {
+            if is_long {
                 site.rate_limiter.take(piece.len() as u64).await;
             }
             writer.write_all(piece).await.context("the connection has broken")?;
             writer.flush().await.context("the connection has broken")?;
             services.shared.metrics.site_sent_bytes.inc_by(piece.len() as u64);
+            if is_long {
+                progress.notify_one();
+            }
         }
     }
 }

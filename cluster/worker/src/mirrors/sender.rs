@@ -15,11 +15,14 @@ use spline_rpc::mds::site_message::Kind;
 use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, VOLUME_BYTES_MAX};
 use spline_types::{ByteRange, ChunkChanges, ChunkIndex, Era, VolumeId};
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::ops::Range;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Batches that are read, and whose hashes are asked for, before the first of them is sent.
@@ -30,6 +33,9 @@ pub(super) const UNREAD_MAX: usize = BATCHES_AHEAD + 1;
 const READS_AT_ONCE: usize = 4;
 /// After an attempt has run for this long, the problem of the previous one counts as solved.
 const SOLVED_AFTER: Duration = Duration::from_secs(15);
+/// Time between the reports that the line takes data. On a slow line a batch takes minutes, and a
+/// primary that is nearly full gives up a round after 30 s without a report.
+const LINE_REPORT_EVERY: Duration = Duration::from_secs(5);
 const WAITS: &str = "it waits for its turn behind other mirrors to this site";
 /// The most chunks of a volume.
 const CHUNKS_MAX: usize = (VOLUME_BYTES_MAX / CHUNK_BYTES as u64) as usize;
@@ -61,7 +67,7 @@ pub(super) struct Sender<'a> {
     /// All before it has been sent.
     position: pb::MirrorPosition,
     /// Of what has been listed so far.
-    unsent_bytes: u64,
+    unsent_bytes: Arc<AtomicU64>,
     differing_bytes: u64,
     reported: Instant,
     begun: Instant,
@@ -83,7 +89,7 @@ impl<'a> Sender<'a> {
             purpose: Purpose::Verification(reply.own.map_or(0, |own| own.point)),
             volumes: reply.volumes,
             position: pb::MirrorPosition::default(),
-            unsent_bytes: 0,
+            unsent_bytes: Arc::default(),
             differing_bytes: 0,
             reported: Instant::now(),
             begun: Instant::now(),
@@ -93,7 +99,18 @@ impl<'a> Sender<'a> {
     /// Returns when the round is the standby's point.
     pub(super) async fn send_round(mut self, round: pb::MirrorRound) -> Result<()> {
         self.purpose = Purpose::Round(round.id);
-        let outcome = self.try_round(round).await;
+        let (services, mirror) = (self.services, self.mirror);
+        let (progress, unsent) = (self.connection.progress(), Arc::clone(&self.unsent_bytes));
+        let report = || {
+            let (mirror, unsent_bytes) =
+                (Some(mirror.clone()), Some(unsent.load(Ordering::Relaxed)));
+            services.mds.meet(pb::MeetRequest { mirror, unsent_bytes, ..Default::default() })
+        };
+
+        let outcome = tokio::select! {
+            outcome = self.try_round(round) => outcome,
+            never = keep_reporting(&progress, report) => match never {},
+        };
         self.count("send", outcome)
     }
 
@@ -190,7 +207,7 @@ impl<'a> Sender<'a> {
             if let Base::Eighths(ours) = base {
                 let steps = plan::of_eighths(ours, &[], reader.geometry().size);
                 let all = plan::batches(steps, start_of(at)..u64::MAX);
-                self.unsent_bytes += all.map(|batch| batch.work()).sum::<u64>();
+                self.unsent_bytes.fetch_add(all.map(|it| it.work()).sum(), Ordering::Relaxed);
             }
         }
 
@@ -236,7 +253,7 @@ impl<'a> Sender<'a> {
                 });
                 Box::new(plan::batches(all, part.clone())) as Batches
             };
-            self.unsent_bytes += steps().map(|batch| batch.work()).sum::<u64>();
+            self.unsent_bytes.fetch_add(steps().map(|it| it.work()).sum(), Ordering::Relaxed);
             self.send_batches(reader, steps()).await?;
         }
         Ok(())
@@ -316,7 +333,8 @@ impl<'a> Sender<'a> {
         }
 
         self.position.offset = batch.end();
-        self.unsent_bytes = self.unsent_bytes.saturating_sub(batch.work());
+        let unsent = self.unsent_bytes.load(Ordering::Relaxed).saturating_sub(batch.work());
+        self.unsent_bytes.store(unsent, Ordering::Relaxed);
         if self.reported.elapsed() >= BEAT { self.report().await } else { Ok(()) }
     }
 
@@ -335,7 +353,7 @@ impl<'a> Sender<'a> {
     async fn ensure_wanted(&self, problem: Option<String>) -> Result<Option<pb::MirrorSide>> {
         let reply = self.services.mds.meet(pb::MeetRequest {
             mirror: Some(self.mirror.clone()),
-            unsent_bytes: Some(self.unsent_bytes),
+            unsent_bytes: Some(self.unsent_bytes.load(Ordering::Relaxed)),
             problem,
             peer: None,
         });
@@ -354,6 +372,15 @@ impl<'a> Sender<'a> {
 
 type Batches<'a> = Box<dyn Iterator<Item = Batch> + Send + 'a>;
 
+/// Reports while the line makes progress. A line or a standby that takes nothing gets no report.
+async fn keep_reporting<F: Future>(progress: &Notify, report: impl Fn() -> F) -> Infallible {
+    loop {
+        sleep(LINE_REPORT_EVERY).await;
+        progress.notified().await;
+        _ = report().await;
+    }
+}
+
 fn byte_range(range: &Range<u64>) -> Result<ByteRange> {
     let length = range.end.checked_sub(range.start).filter(|length| *length > 0);
     length.and_then(|length| ByteRange::new(range.start, length)).context("an empty range")
@@ -368,4 +395,28 @@ async fn read(reader: SnapshotReader, batch: Batch) -> Result<Vec<Bytes>> {
         async move { reader.read(byte_range(&range)?).await.context("can not read the snapshot") }
     };
     stream::iter(batch.ranges).map(read).buffered(READS_AT_ONCE).try_collect().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_line_is_reported_only_while_it_takes_data() {
+        let (progress, reports) = (Notify::new(), AtomicU64::new(0));
+        let report = || std::future::ready(reports.fetch_add(1, Ordering::Relaxed));
+        let line = async {
+            for _ in 0..6 {
+                progress.notify_one();
+                sleep(2 * LINE_REPORT_EVERY).await;
+            }
+            sleep(10 * LINE_REPORT_EVERY).await;
+        };
+
+        tokio::select! {
+            () = line => {}
+            never = keep_reporting(&progress, report) => match never {},
+        }
+        assert_eq!(reports.load(Ordering::Relaxed), 6);
+    }
 }
