@@ -410,6 +410,13 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
         full_tenants: orders.full_tenants.iter().map(|it| it.get().into()).collect(),
         nearly_full_chunkservers: raw(&orders.nearly_full),
         nearly_full_tenants: orders.nearly_full_tenants.iter().map(|it| it.get().into()).collect(),
+        disk_fills: (orders.fills.iter())
+            .map(|(id, fill)| pb::DiskFill {
+                chunkserver: id.get(),
+                used_bytes: fill.used,
+                limit_bytes: fill.limit,
+            })
+            .collect(),
         scrub: orders.scrub.map(check),
         demoted: orders.is_demoted,
         ..Default::default()

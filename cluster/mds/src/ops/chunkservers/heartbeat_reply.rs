@@ -30,6 +30,8 @@ const RECLAIMS_MAX: usize = 1000;
 const USAGE_PARTS: usize = 4;
 /// The usage of so many copysets is asked for at once in any case.
 const USAGE_WANTED_MIN: usize = 16;
+/// Guests could fill a disk with less room before its leaders hear of that.
+const LITTLE_ROOM_BYTES: u64 = 16 << 30;
 
 /// Identify the lists that a chunkserver has. They depend only on the content, so they outlast the
 /// metadata leader. 0: no list.
@@ -94,6 +96,8 @@ pub(crate) struct Orders {
     pub nearly_full: Vec<ChunkserverId>,
     /// Tenants for which it must pause.
     pub nearly_full_tenants: Vec<TenantId>,
+    /// The disks with little room.
+    pub fills: BTreeMap<ChunkserverId, Fill>,
     /// It should lead nothing that another one can.
     pub is_demoted: bool,
     /// The check of its disk that it should make.
@@ -132,6 +136,10 @@ pub(crate) fn orders(
             .collect(),
         full: disks().filter(|id| topology.refuses_guests(*id, now)).collect(),
         nearly_full: disks().filter(|id| topology.is_nearly_full(*id, now)).collect(),
+        fills: disks()
+            .filter_map(|id| Some((id, topology.fill(id, now)?)))
+            .filter(|(_, fill)| fill.room() < LITTLE_ROOM_BYTES)
+            .collect(),
         ..Orders::default()
     };
 
