@@ -144,7 +144,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     space_warnings::warn_of_nearly_full(&mut condition, scene, survey);
     server_warnings::warn_of_disks(&mut condition, scene, survey);
-    pool_warnings::warn(&mut condition, scene, survey, &past.growth);
+    pool_warnings::warn(&mut condition, scene, survey);
     loss_warnings::warn_of_two_replicas(&mut condition, scene);
     copyset_warnings::warn_of_places(&mut condition, scene, survey);
     server_warnings::warn_of_foreign_callers(&mut condition, scene);

@@ -108,7 +108,7 @@ fn quota(prefix: &str, Quota { max_bytes, max_volumes, promised }: Quota) -> pb:
 
 fn pool(space: Space) -> pb::Pool {
     let mut condition = Condition::default();
-    condition.warn_of_space(&space, space.full_in, unix_ms());
+    condition.warn_of_space(&space, unix_ms());
     // They may name other volumes.
     let warnings = condition.warnings.into_iter().filter(|_| !token::is_scoped());
 

@@ -208,8 +208,9 @@ impl Cluster {
     fn status_of(&self, state: &MetaState) -> Status {
         let topology = self.context.topology();
         let scene = self.scene(state, &topology);
-        let survey = Survey::of(&scene);
+        let mut survey = Survey::of(&scene);
         let watch = self.watch.lock();
+        self.complete_pools(state, &mut survey.pools, &watch.past.growth);
         let mut condition = self.condition(&scene, &survey, &watch.past);
 
         let left = |goal| {

@@ -9,7 +9,6 @@ use super::space_phrases::{holds, remedy};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::pools::EarlyPurge;
-use spline_scheduler::pool_growth::Growth;
 use spline_scheduler::pool_space::{Space, WARNING_PERCENT};
 use spline_types::ByteSize;
 use spline_types::ordered::set_of;
@@ -22,8 +21,8 @@ const PURGE_SHOWN_FOR: Duration = Duration::from_hours(24);
 
 impl Condition {
     /// Warns about a pool that fills up, or has had to purge its trash.
-    pub(crate) fn warn_of_space(&mut self, space: &Space, full_in: Option<Duration>, now_ms: u64) {
-        let pool = &space.pool;
+    pub(crate) fn warn_of_space(&mut self, space: &Space, now_ms: u64) {
+        let (pool, full_in) = (&space.pool, space.full_in);
         let (name, percent, left) = (&pool.name, space.percent(), ByteSize(space.available));
         let forecast = full_in.filter(|_| space.available > 0).map_or_else(String::new, |time| {
             format!(", which last {} at the rate of the last day", span(time))
@@ -61,9 +60,9 @@ impl Condition {
 }
 
 /// Adds all warnings about pools.
-pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey, growth: &Growth) {
+pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     for space in &survey.pools {
-        condition.warn_of_space(space, growth.time_to_full(space), scene.now_ms);
+        condition.warn_of_space(space, scene.now_ms);
     }
 
     let state = scene.state;

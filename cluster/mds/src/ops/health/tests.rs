@@ -83,7 +83,11 @@ impl Lab {
     }
 
     fn condition(&self, now: Instant) -> Condition {
-        condition(&self.scene(now), &Survey::of(&self.scene(now)), &self.past)
+        let mut survey = Survey::of(&self.scene(now));
+        for space in &mut survey.pools {
+            space.full_in = self.past.growth.time_to_full(space);
+        }
+        condition(&self.scene(now), &survey, &self.past)
     }
 
     /// Looks at the cluster as the tick does.

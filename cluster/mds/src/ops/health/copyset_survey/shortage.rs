@@ -5,7 +5,8 @@
 use super::{Health, Trouble};
 use crate::ops::health::Scene;
 use spline_metadata::record::Chunkserver;
-use spline_scheduler::disk_space::{fill_for_replicas, replica_bytes};
+use spline_scheduler::disk_space::replica_bytes;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,7 +144,7 @@ fn disks<'a>(scene: &Scene<'a>) -> BTreeMap<ChunkserverId, Disk<'a>> {
     let usable = state.chunkservers().filter(|row| !row.gone && !row.draining);
     let disk = |row: &'a Chunkserver| {
         let report = topology.last_report(row.id).filter(|_| topology.can_store(row.id, now))?;
-        let fill = |used| fill_for_replicas(used, report.capacity, report.spare);
+        let fill = |used| Fill::for_replicas(used, report.capacity, report.spare);
         let own = fill(replica_bytes(state, topology, row.id));
         let room = if report.full { 0 } else { fill(report.used).room().min(own.room()) };
         Some((row.id, Disk { row, room, excess: own.used.saturating_sub(own.limit) }))
