@@ -111,6 +111,10 @@ pub(super) async fn until_primary(
             {
                 bail!("site {site} was promoted again meanwhile");
             }
+            // The metadata server names the way back only while it hears the other side.
+            _ if has_begun && watch.is_stuck() && problem.contains("to go back") => {
+                bail!("site {site} has begun to step down: {problem}");
+            }
             _ if has_begun && watch.is_stuck() => bail!(
                 "site {site} has begun to step down, so neither side is primary until that ends: \
                  {problem}; to go back, run spline mirror pause {name} here, and if this side is \

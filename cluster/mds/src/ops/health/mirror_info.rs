@@ -55,7 +55,29 @@ impl MirrorInfo {
             .or_else(|| info.of_peer())
             .or_else(|| silence.then(|| format!("site {site} does not answer")))
             .or_else(|| info.of_point());
+
+        if let Some((problem, way_back)) = info.problem.as_ref().zip(info.way_back()) {
+            info.problem = Some(format!("{problem}; {way_back}"));
+        }
         info
+    }
+
+    /// How to undo a switchover that has begun. The pause keeps the standby from taking over.
+    fn way_back(&self) -> Option<String> {
+        let Mirror { name, site, role, split, .. } = &self.row;
+        let peer = self.peer.as_ref().and_then(|peer| peer.side).map(|side| side.role);
+        let (here, there) = ("at this site".to_owned(), format!("at site {site}"));
+        let (standby, old) = match (*role, peer) {
+            _ if split.is_some() || self.row.is_restored() => return None,
+            (Role::Demoting, None | Some(Role::Standby)) => (there, here),
+            (Role::Standby, Some(Role::Demoting)) => (here, there),
+            _ => return None,
+        };
+        Some(format!(
+            "no side takes guests until the switchover ends; to go back, run spline mirror pause \
+             {name} {standby}, and only if that side is still the standby then, run spline mirror \
+             promote {name} --force {old}, and spline mirror resume {name} {standby}"
+        ))
     }
 
     fn of_roles(&self) -> Option<String> {

@@ -6,10 +6,11 @@ use crate::ops::room::{self, Budget};
 use spline_metadata::MetaState;
 use spline_metadata::command::tasks::{Ending, TaskCommand};
 use spline_metadata::record::Volume;
-use spline_metadata::record::snapshots::Stage as SnapshotStage;
+use spline_metadata::record::snapshots::{SnapshotId, Stage as SnapshotStage};
 use spline_metadata::record::tasks::{Attempt, Progress, RowId, Stage, Task, Work};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::room::awaits_usage;
+use spline_types::Era;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -137,11 +138,15 @@ impl Tasks {
     }
 
     /// Why a backup must give up its snapshot, if it must. One that has a name is its user's.
-    /// That of a deleted volume does not grow, and may be the last copy of its data.
+    /// That of a volume that was deleted or rolled back may be the last copy of its data.
     fn why_in_the_way(&self, state: &MetaState, id: RowId, task: &Task) -> Option<String> {
         let snapshot = task.work.backup()?.snapshot();
         state.snapshots().get(snapshot).filter(|row| row.stage == SnapshotStage::Hidden)?;
         let volume = state.volume(snapshot.volume)?;
+        if self.may_be_rolled_back(state, id, snapshot, volume) {
+            return None;
+        }
+
         let room = room::of_volume(&self.context, state, volume);
         if !room.is_nearly_full {
             return None;
@@ -160,6 +165,24 @@ impl Tasks {
             holds_space && room.is_critical
         };
         room::why_none(&self.context, state, volume).filter(|_| is_in_the_way)
+    }
+
+    /// Whether a volume may have been rolled back since the cut of a backup. No row tells, but each
+    /// rollback both raises the epoch and ends an era without a snapshot.
+    fn may_be_rolled_back(
+        &self,
+        state: &MetaState,
+        task: RowId,
+        cut: SnapshotId,
+        volume: &Volume,
+    ) -> bool {
+        let has_snapshot =
+            |era| state.snapshots().get(SnapshotId { era: Era::new(era), ..cut }).is_some();
+        let mut workers = self.context.worker_registry();
+        if (cut.era.get()..volume.lineage.era.get()).all(has_snapshot) {
+            workers.task_space.note_no_rollback(task, volume.epoch);
+        }
+        !workers.task_space.has_no_rollback(task, volume.epoch)
     }
 
     fn is_stuck(&self, state: &MetaState, id: RowId, task: &Task) -> bool {

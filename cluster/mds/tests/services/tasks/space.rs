@@ -1,6 +1,10 @@
 //! Tasks leave the last of the space to guests. The pool has one disk of 100 GiB.
 
+mod mirrors;
+mod moves;
+
 use super::*;
+use pb::snapshots_client::SnapshotsClient;
 
 /// Leaves half a GiB for work in the background.
 const ALMOST: u64 = 90 * GIB - GIB / 2;
@@ -82,6 +86,20 @@ async fn a_forced_flatten_pauses_without_failing_and_goes_on() {
 }
 
 #[tokio::test]
+async fn a_forced_flatten_that_has_not_begun_asks_for_force_again_under_a_new_leader() {
+    let mut lab = Lab::new().await;
+    lab.restore_gib(true).await.unwrap();
+    lab.fill(ALMOST).await;
+    lab.flatten(true).await.unwrap();
+
+    let mut lab = lab.restart().await;
+    lab.fill(ALMOST).await;
+    lab.await_warning("spline flatten r --force").await;
+    lab.flatten(true).await.unwrap();
+    assert_eq!(lab.finish(lab.take(1).await.0).await, "done");
+}
+
+#[tokio::test]
 async fn a_backup_gives_up_a_snapshot_that_holds_the_last_of_the_space() {
     let mut lab = Lab::new().await;
     lab.fill(96 * GIB).await;
@@ -104,6 +122,22 @@ async fn the_backup_of_a_deleted_volume_goes_on_at_any_fill() {
     let (attempt, _) = lab.take(1).await;
     lab.base.delete("a", false).await.unwrap();
 
+    // This takes two ticks.
+    assert!(lab.gives_out_nothing().await);
+    assert_eq!(lab.task(attempt.task).await.state, "running");
+}
+
+#[tokio::test]
+async fn the_backup_of_a_volume_that_was_rolled_back_goes_on_at_any_fill() {
+    let mut lab = Lab::new().await;
+    let mut snapshots = SnapshotsClient::new(lab.base.channel.clone());
+    let older = pb::CreateSnapshotsRequest { names: vec!["a@s".into()], ..Default::default() };
+    snapshots.create(older).await.unwrap();
+    lab.back_up("").await;
+    let (attempt, _) = lab.take(1).await;
+    snapshots.rollback(pb::RollbackRequest { name: "a@s".into(), force: false }).await.unwrap();
+
+    lab.fill(97 * GIB).await;
     // This takes two ticks.
     assert!(lab.gives_out_nothing().await);
     assert_eq!(lab.task(attempt.task).await.state, "running");

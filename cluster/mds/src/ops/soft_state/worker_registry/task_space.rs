@@ -2,7 +2,7 @@
 
 use spline_metadata::record::tasks::RowId;
 use spline_metadata::task_table::TaskTable;
-use spline_types::VolumeId;
+use spline_types::{Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -15,6 +15,8 @@ pub(crate) struct TaskSpace {
     paused: BTreeMap<RowId, Instant>,
     /// The most data that the backups of this leadership's restores have, by their ids as layers.
     backups: BTreeMap<VolumeId, u64>,
+    /// For a backup, the last epoch in which its volume was seen without a rollback since the cut.
+    without_rollback: BTreeMap<RowId, Epoch>,
     /// The tasks that waited for space at the last look, each with the reason.
     waits: BTreeMap<RowId, String>,
 }
@@ -46,11 +48,20 @@ impl TaskSpace {
         self.backups.get(&layer).copied()
     }
 
+    pub(in crate::ops) fn note_no_rollback(&mut self, task: RowId, epoch: Epoch) {
+        self.without_rollback.insert(task, epoch);
+    }
+
+    pub(in crate::ops) fn has_no_rollback(&self, task: RowId, epoch: Epoch) -> bool {
+        self.without_rollback.get(&task) == Some(&epoch)
+    }
+
     /// Replaces the waits, and forgets what the table no longer has.
     pub(in crate::ops) fn set_waits(&mut self, waits: BTreeMap<RowId, String>, table: &TaskTable) {
         self.waits = waits;
         self.forced.retain(|task| table.open.contains_key(task));
         self.paused.retain(|task, _| table.open.contains_key(task));
+        self.without_rollback.retain(|task, _| table.open.contains_key(task));
 
         let layers: BTreeSet<_> = table.pins.values().map(|pin| pin.layer).collect();
         self.backups.retain(|layer, _| layers.contains(layer));
