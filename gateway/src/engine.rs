@@ -443,7 +443,7 @@ fn hash(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// Opens engines. There is one implementation for the gateway, [`Engines`], and others for tests.
+/// Opens engines. The gateway uses [`Engines`]. Other implementations are for tests.
 pub(crate) trait Opener: Send + Sync + 'static {
     /// Opens a volume. If it can not be written and nobody wants to write, it is opened for reading
     /// only. `Replaced` if it is not the known one.
@@ -506,6 +506,25 @@ pub(crate) trait Opener: Send + Sync + 'static {
 
     /// Stops the tasks that all engines share. Called after every volume has been closed.
     fn stop(&self);
+}
+
+/// For a gateway that has no other engine.
+impl Opener for Cluster {
+    fn open<'a>(
+        &'a self,
+        name: &'a VolumeName,
+        options: OpenOptions,
+    ) -> BoxFuture<'a, Result<Arc<dyn Engine>, OpenError>> {
+        Box::pin(Self::open(self, name, options))
+    }
+
+    fn cluster_client(&self) -> Option<ClusterClient> {
+        Some(self.client.clone())
+    }
+
+    fn stop(&self) {
+        Self::stop(self);
+    }
 }
 
 /// The path in a name of the form `file:/abs/path`.

@@ -4,9 +4,11 @@
 //! Called by `main` and `spline dev`. One process may run several gateways, which do not disturb
 //! each other.
 
+pub(crate) mod in_process;
+
 use crate::config::Config;
-use crate::engine::Engines;
 use crate::engine::buffer::BufferPool;
+use crate::engine::{Engines, Opener};
 use crate::link::Links;
 use crate::link::event_loops::EventLoops;
 use crate::link::listener::Listener;
@@ -76,38 +78,45 @@ struct Parts {
     leaving: CancellationToken,
 }
 
+/// Makes the registry, and all else that links and the mover share.
+fn new_links(
+    config: &Config,
+    engines: Box<dyn Opener>,
+    buffers: BufferPool,
+    loops: EventLoops,
+    metrics: &mut prometheus_client::registry::Registry,
+    leaving: CancellationToken,
+) -> Arc<Links> {
+    let counts = Arc::new(Metrics::new(metrics));
+    let limits = SessionLimits {
+        requests: config.inflight_requests,
+        bytes: config.inflight_bytes.0,
+        grace: config.session_grace,
+    };
+
+    Arc::new(Links {
+        refusals: Default::default(),
+        registry: Arc::new(Registry::new(engines, limits, Arc::clone(&counts), leaving)),
+        aliases: Aliases::at(config.alias_file()),
+        metrics: counts,
+        buffers,
+        loops,
+        drain_limit: config.drain_limit,
+    })
+}
+
 impl Parts {
     fn new(config: Config, metrics: &mut prometheus_client::registry::Registry) -> Self {
         let id = config.effective_id();
         let leaving = CancellationToken::new();
         let buffers = BufferPool::new();
         let engines = Engines::new(&config, &id, buffers.clone(), metrics);
-        let counts = Arc::new(Metrics::new(metrics));
-
-        let limits = SessionLimits {
-            requests: config.inflight_requests,
-            bytes: config.inflight_bytes.0,
-            grace: config.session_grace,
-        };
-        let registry = Arc::new(Registry::new(
-            Box::new(engines),
-            limits,
-            Arc::clone(&counts),
-            leaving.clone(),
-        ));
-
-        let links = Arc::new(Links {
-            refusals: Default::default(),
-            registry: Arc::clone(&registry),
-            aliases: Aliases::at(config.alias_file()),
-            metrics: counts,
-            buffers,
-            loops: EventLoops::start(config.effective_threads()).unwrap_or_else(|error| {
-                tracing::warn!(%error, "links get no threads of their own, which is slower");
-                EventLoops::default()
-            }),
-            drain_limit: config.drain_limit,
+        let loops = EventLoops::start(config.effective_threads()).unwrap_or_else(|error| {
+            tracing::warn!(%error, "links get no threads of their own, which is slower");
+            EventLoops::default()
         });
+        let links = new_links(&config, Box::new(engines), buffers, loops, metrics, leaving.clone());
+        let registry = Arc::clone(&links.registry);
 
         Self { config, id, registry, links, guard: Guard::new(metrics), leaving }
     }

@@ -28,4 +28,6 @@ pub use config::{Config, FileIo};
 pub use engine::cluster::Cluster;
 pub use engine::{Content, Engine, EngineAnswer, OpenError, OpenMode, OpenOptions, move_record_of};
 pub use gateway::Gateway;
+// Sessions and the mover without links, for the simulation.
+pub use gateway::in_process::{InProcessExport, InProcessGateway};
 pub use upgrade::{Launch, Predecessor};

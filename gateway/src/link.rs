@@ -207,8 +207,8 @@ fn rejoin(socket: OwnedFd, facts: LinkFacts, session: &Arc<Session>) -> io::Resu
     let process = hello::process_of(&UnixStream::from_std(stream.try_clone()?)?);
     // Other writers were checked when the link began.
     let access = Access { process, writes: !facts.read_only, shared: true };
-    let membership =
-        session.join(Caller { instance: facts.instance, access, socket: &socket, ring: true });
+    let caller = Caller { instance: facts.instance, access, socket: Some(&socket), ring: true };
+    let membership = session.join(caller);
     Ok((stream, socket, membership))
 }
 

@@ -85,11 +85,17 @@ struct Member {
     ring: bool,
     orders: mpsc::UnboundedSender<Order>,
     /// The link's connection, to check whether nebd still has it open.
-    socket: Weak<OwnedFd>,
+    socket: Option<Weak<OwnedFd>>,
     /// Cancelled to make the link stop reading.
     stop: CancellationToken,
     /// Cancelled when the link's last request has ended.
     ended: CancellationToken,
+}
+
+impl Member {
+    fn has_hung_up(&self) -> bool {
+        self.socket.as_ref().is_some_and(hung_up)
+    }
 }
 
 /// An order to a link's task.
@@ -121,10 +127,19 @@ pub(crate) struct Caller<'a> {
     /// The nebd, or the thread of it, that the link belongs to.
     pub(crate) instance: InstanceId,
     pub(crate) access: Access,
-    /// The link's connection.
-    pub(crate) socket: &'a Arc<OwnedFd>,
+    /// The link's connection; `None` for a member within this process.
+    pub(crate) socket: Option<&'a Arc<OwnedFd>>,
     /// Its requests travel in a ring.
     pub(crate) ring: bool,
+}
+
+impl Caller<'_> {
+    /// A writer within this process.
+    pub(crate) fn in_process() -> Self {
+        // Without a process it is no rival of an export. It is one of a QEMU that opens the file.
+        let access = Access { process: None, writes: true, shared: false };
+        Self { instance: InstanceId(rand::random()), access, socket: None, ring: false }
+    }
 }
 
 /// A link's membership in its session, which ends when this is dropped.
@@ -187,8 +202,7 @@ impl Session {
 
         let mut predecessors = Vec::new();
         for member in members.now.values() {
-            if member.instance == instance || member.stop.is_cancelled() || hung_up(&member.socket)
-            {
+            if member.instance == instance || member.stop.is_cancelled() || member.has_hung_up() {
                 member.stop.cancel();
                 predecessors.push(member.ended.clone());
             }
@@ -197,7 +211,7 @@ impl Session {
         members.joined += 1;
         let id = members.joined;
         let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
-        let socket = Arc::downgrade(socket);
+        let socket = socket.map(Arc::downgrade);
         let (tell, orders) = mpsc::unbounded_channel();
         let (stopped, done) = (stop.clone(), ended.clone());
         let member = Member {
@@ -237,7 +251,7 @@ impl Session {
         let members = self.members.lock();
         let others = members.now.values().filter(|member| {
             let process = member.access.process;
-            member.access.writes && process.is_some_and(|it| it != ours) && !hung_up(&member.socket)
+            member.access.writes && process.is_some_and(|it| it != ours) && !member.has_hung_up()
         });
         others.map(|member| member.access).min_by_key(|access| access.shared)
     }
@@ -280,7 +294,7 @@ impl Session {
 
     /// Whether a nebd is connected.
     pub(crate) fn is_used(&self) -> bool {
-        self.members.lock().now.values().any(|member| !hung_up(&member.socket))
+        self.members.lock().now.values().any(|member| !member.has_hung_up())
     }
 
     /// Voids the grace periods that have begun, as a link does that joins.

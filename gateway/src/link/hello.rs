@@ -96,7 +96,7 @@ pub(super) async fn greet(
                 writes: !hello.read_only,
                 shared: hello.features & FEATURE_SHARED != 0,
             };
-            let caller = Caller { instance: hello.instance, access, socket, ring };
+            let caller = Caller { instance: hello.instance, access, socket: Some(socket), ring };
             match join(&hello, shown.as_ref(), caller, links).await {
                 Ok((mut membership, alias)) => {
                     match lend(&mut membership, &hello, version, access, shown).await {

@@ -4,12 +4,9 @@
 use super::report::Stop;
 use crate::engine::{Content, OpenError, OpenOptions};
 use crate::session::registry::{HeldSession, Registry};
-use crate::session::{Access, Caller, MemberKind, Membership, Order, Session, aliases};
+use crate::session::{Caller, MemberKind, Membership, Order, Session, aliases};
 use futures_util::FutureExt;
-use rustix::event::{EventfdFlags, eventfd};
-use spline_link::InstanceId;
 use spline_types::VolumeName;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,19 +19,6 @@ pub(super) struct Participant {
     registry: Arc<Registry>,
     /// Taken only by the drop.
     membership: Option<Membership>,
-    /// In the place of a link's socket. It never hangs up.
-    _socket: Arc<OwnedFd>,
-}
-
-fn socket() -> Result<Arc<OwnedFd>, OpenError> {
-    let failed = |error| OpenError::Unavailable(format!("no file descriptor left: error={error}"));
-    eventfd(0, EventfdFlags::CLOEXEC).map(Arc::new).map_err(failed)
-}
-
-fn caller(socket: &Arc<OwnedFd>) -> Caller<'_> {
-    // Without a process it is no rival of an export. It is one of a QEMU that opens the file.
-    let access = Access { process: None, writes: true, shared: false };
-    Caller { instance: InstanceId(rand::random()), access, socket, ring: false }
 }
 
 impl Participant {
@@ -53,8 +37,7 @@ impl Participant {
         name: &VolumeName,
         options: OpenOptions,
     ) -> Result<Self, OpenError> {
-        let socket = socket()?;
-        Self::new(registry, registry.join(name, options, caller(&socket)).await?, socket)
+        Self::new(registry, registry.join(name, options, Caller::in_process()).await?)
     }
 
     /// Joins the session to which a name leads.
@@ -62,19 +45,14 @@ impl Participant {
         registry: &Arc<Registry>,
         name: &VolumeName,
     ) -> Result<Self, OpenError> {
-        let socket = socket()?;
-        let found = aliases::follow(registry, name, OpenOptions::default(), caller(&socket)).await;
-        Self::new(registry, found?.0, socket)
+        let found = aliases::follow(registry, name, OpenOptions::default(), Caller::in_process());
+        Self::new(registry, found.await?.0)
     }
 
-    fn new(
-        registry: &Arc<Registry>,
-        mut membership: Membership,
-        socket: Arc<OwnedFd>,
-    ) -> Result<Self, OpenError> {
+    fn new(registry: &Arc<Registry>, mut membership: Membership) -> Result<Self, OpenError> {
         membership.set_kind(MemberKind::Mover);
         let (session, registry) = (Arc::clone(&membership.session), Arc::clone(registry));
-        let joined = Self { session, registry, membership: Some(membership), _socket: socket };
+        let joined = Self { session, registry, membership: Some(membership) };
 
         if joined.session.engine.traits().read_only {
             return Err(OpenError::Held(format!(

@@ -236,7 +236,7 @@ impl Side {
         let (socket, _other) = std::os::unix::net::UnixStream::pair().expect("opens");
         let socket: Arc<OwnedFd> = Arc::new(socket.into());
         let access = Access { process: None, writes: true, shared: false };
-        let caller = Caller { instance: InstanceId(1), access, socket: &socket, ring: false };
+        let caller = Caller { instance: InstanceId(1), access, socket: Some(&socket), ring: false };
         let name = name.parse().expect("a name");
         let joined =
             self.registry.join(&name, OpenOptions::default(), caller).await.expect("joins");

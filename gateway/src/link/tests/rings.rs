@@ -626,8 +626,8 @@ async fn progress_is_what_every_link_makes_and_nothing_less() {
     let (socket, _theirs) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(socket.into());
     let access = Access { process: None, writes: true, shared: false };
-    let hangs =
-        session.join(Caller { instance: InstanceId(77), access, socket: &socket, ring: true });
+    let caller = Caller { instance: InstanceId(77), access, socket: Some(&socket), ring: true };
+    let hangs = session.join(caller);
     let hung =
         tokio::time::timeout(Duration::from_millis(50), progress(&bench.links.registry)).await;
     assert!(hung.is_err(), "it has not answered");

@@ -36,7 +36,7 @@ async fn other(
     let (theirs, other_end) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(theirs.into());
     let access = Access { process, writes, shared: false };
-    let caller = Caller { instance: InstanceId(1), access, socket: &socket, ring: false };
+    let caller = Caller { instance: InstanceId(1), access, socket: Some(&socket), ring: false };
     let name = "volume".parse().expect("a name");
     let joined =
         bench.links.registry.join(&name, OpenOptions::default(), caller).await.expect("joins");
@@ -93,7 +93,7 @@ async fn who_had_the_volume_before_an_outage_comes_first() {
     let socket = Arc::new(socket.into());
     let caller = |process| {
         let access = Access { process: Some(process), writes: true, shared: false };
-        Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false }
+        Caller { instance: InstanceId(process as u64), access, socket: Some(&socket), ring: false }
     };
     let mut newcomer = std::pin::pin!(registry.join(&name, OpenOptions::default(), caller(1)));
     assert!(futures_util::poll!(&mut newcomer).is_pending());
@@ -121,8 +121,8 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
 
     let join = |process, resumes: Option<Epoch>| {
         let access = Access { process: Some(process), writes: true, shared: false };
-        let caller =
-            Caller { instance: InstanceId(process as u64), access, socket: &socket, ring: false };
+        let instance = InstanceId(process as u64);
+        let caller = Caller { instance, access, socket: Some(&socket), ring: false };
         let options = OpenOptions {
             resumes,
             known: resumes.map(|_| gated_volume()),
