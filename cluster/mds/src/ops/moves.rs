@@ -26,7 +26,8 @@ use std::time::{Duration, Instant};
 /// Longest wait of a switch for a snapshot that is being made. The guest waits meanwhile.
 const CUT_LIMIT: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// For so long a gateway may report that it has wiped a copy that must give way.
+/// For so long a gateway may report that it has wiped a copy that must give way, but for no longer
+/// than a lease.
 const GIVE_WAY_LIMIT: Duration = Duration::from_secs(10);
 /// What a refusal for space names.
 const WHAT: &str = "the move";
@@ -164,11 +165,11 @@ async fn delete_copy(context: &Context, copy: &Volume) -> Result<(), Refusal> {
 /// Cancels the moves whose copy must give way, and which no gateway wipes: they wait, or have
 /// failed for another reason.
 async fn cancel_idle_in_the_way(context: &Context) {
+    let limit = GIVE_WAY_LIMIT.min(context.config.lease);
     let copies = context.meta_log.peek(|state| {
         let all = state.named_moves().map(|it| it.copy).filter(|_| !state.is_recovering());
         let certain = all.filter(|copy| state.move_in_doubt(copy).is_none());
-        let idle = certain
-            .filter(|copy| context.gateways().idle_for(copy.id, Instant::now()) >= GIVE_WAY_LIMIT);
+        let idle = certain.filter(|it| context.gateways().idle_for(it.id, Instant::now()) >= limit);
         Vec::from_iter(idle.filter(|copy| gateways::must_give_way(context, state, copy)).cloned())
     });
 
