@@ -459,7 +459,7 @@ impl Cluster {
             listen: node.address().to_string(),
             zone: node.name.clone(),
             mds: self.mds_addresses(),
-            capacity: self.plan.capacity.into(),
+            capacity: self.capacity_of(node).into(),
             spare_chunks: 1,
             io_uring: false,
             open_chunks: 16,
