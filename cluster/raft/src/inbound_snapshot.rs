@@ -52,8 +52,13 @@ struct Transfer {
 }
 
 /// Answers a sender that waits for its turn.
-pub(crate) async fn ask_turn(replica: &dyn Replica) -> Reply {
-    match replica.sink().await.map(|sink| sink?.ensure_turn()) {
+pub(crate) async fn ask_turn(replica: &dyn Replica, is_needed: bool) -> Reply {
+    let turn = replica.sink().await.map(|sink| {
+        let mut sink = sink?;
+        sink.note_needed(is_needed);
+        sink.ensure_turn()
+    });
+    match turn {
         Ok(Ok(())) => Reply::ItemWritten,
         Ok(Err(error)) => refusal(&error),
         Err(reason) => Reply::Refused(reason),

@@ -14,7 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesResponse;
 use spline_wire::{Frame, FrameSender};
 
-use crate::codec::message::{Reply, Request, TURN_ITEM};
+use crate::codec::message::{NEEDED, Reply, Request, TURN_ITEM};
 use crate::hosted_replica::Member;
 use crate::inbound_snapshot::ask_turn;
 use crate::request_quota::RequestQuota;
@@ -109,7 +109,10 @@ async fn execute(member: &Arc<Member>, request: Request) -> Reply {
             let known = member.raft.borrow_watched().vote;
             member.inbound.begin(&*member.replica, known, vote, session, meta, manifest).await
         }
-        Request::SnapshotItem { item: TURN_ITEM, .. } => ask_turn(&*member.replica).await,
+        Request::SnapshotItem { item: TURN_ITEM, data, .. } => {
+            let is_needed = data[..] == *NEEDED;
+            ask_turn(&*member.replica, is_needed).await
+        }
         Request::SnapshotItem { session, item, data } => {
             member.metrics.snapshot_items_received.inc();
             member.inbound.item(session, item, data).await

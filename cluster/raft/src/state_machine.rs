@@ -97,6 +97,9 @@ pub trait SnapshotSource: Send {
 /// The receiving side of a snapshot. It is dropped without `finish` if the sender goes away. What
 /// it has written by then may be kept, so that the next `begin` asks for less.
 pub trait SnapshotSink: Send {
+    /// Tells whether the group has no quorum until this replica has caught up. Called when a sender
+    /// asks for its turn.
+    fn note_needed(&mut self, _is_needed: bool) {}
     /// Fails with [`io::ErrorKind::WouldBlock`] for as long as `begin` would. A sender that waits
     /// has it called again and again, so it must be cheap.
     fn ensure_turn(&mut self) -> io::Result<()> {

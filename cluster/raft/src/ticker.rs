@@ -122,6 +122,7 @@ impl Clock {
         if now >= self.next_greeting {
             self.next_greeting = now + GREET_EVERY;
             greet_peers(host, &members);
+            members.iter().for_each(|member| note_needed_receivers(host, member));
         }
         if now >= self.next_checkpoint {
             members.iter().for_each(|member| member.inbound.drop_silent());
@@ -145,6 +146,20 @@ fn greet_peers(host: &HostState, members: &[Arc<Member>]) {
         tokio::spawn(heartbeats::greet(host.peers.peer(peer), GREET_EVERY).boxed());
     }
     host.metrics.peers_lost.set(host.peers.lost().len() as i64);
+}
+
+/// Notes whether a leader's quorum depends on a replica that waits for room for a snapshot.
+fn note_needed_receivers(host: &HostState, member: &Member) {
+    if !member.is_running() || member.raft.borrow_watched().state != ServerState::Leader {
+        return;
+    }
+    let membership = member.raft.borrow_watched().membership_config.clone();
+    let is_usable = |node: NodeId| {
+        node == member.node
+            || (!member.receivers.was_refused(node) && host.peers.peer(node.host()).is_up())
+    };
+    let usable = BTreeSet::from_iter(membership.voter_ids().filter(|id| is_usable(NodeId(*id))));
+    member.receivers.note_needed(!is_majority(&usable, membership.membership().get_joint_config()));
 }
 
 /// The other hosts that have a vote in any of these groups.

@@ -5,7 +5,6 @@
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_types::ordered::set_of;
-use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, VolumeId, VolumeName};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -95,12 +94,6 @@ pub fn largest(
         .into_iter()
         .filter_map(|(id, bytes)| Some(Holder { name: state.volume(id)?.name.clone(), bytes }));
     named.take(LARGEST_MAX).collect()
-}
-
-/// How full a disk is for replicas that copy their peers. Guests and discards may have taken half
-/// of the spare space of a full peer, and a disk of the same size must hold that too.
-pub fn fill_for_replicas(used: u64, capacity: u64, spare: u64) -> Fill {
-    Fill::of_disk(used, capacity, spare.div_ceil(2))
 }
 
 /// What the members on a disk take once they have caught up.

@@ -6,7 +6,6 @@ use super::obstacle::Rule;
 use super::projected_load::Loads;
 use super::{CopysetView, Limits, Operator, View};
 use crate::cluster_view::ServerView;
-use crate::disk_space::fill_for_replicas;
 use crate::topology::ServerState;
 use spline_metadata::record::Reason;
 use spline_types::ordered::set_of;
@@ -100,7 +99,8 @@ impl<'a> Round<'a> {
     /// Likewise for a rebuild.
     fn has_room_to_rebuild(&self, id: ChunkserverId, bytes: u64) -> bool {
         self.view.server_is(id, |server| {
-            let fill = fill_for_replicas(self.used_soon(id, server), server.capacity, server.spare);
+            let used = self.used_soon(id, server);
+            let fill = Fill::for_replicas(used, server.capacity, server.spare);
             !server.full && fill.room() >= bytes
         })
     }
@@ -113,7 +113,7 @@ impl<'a> Round<'a> {
     /// Whether all replicas of a chunkserver fit on it once their old data is gone.
     pub(super) fn holds_its_replicas(&self, id: ChunkserverId) -> bool {
         self.view.server_is(id, |server| {
-            let fill = fill_for_replicas(self.loads.of(id).bytes(), server.capacity, server.spare);
+            let fill = Fill::for_replicas(self.loads.of(id).bytes(), server.capacity, server.spare);
             fill.used <= fill.limit
         })
     }

@@ -77,7 +77,7 @@ impl Allocator {
             let candidates = candidates(state, topology, settings, pool, &disks, now);
             Shortlist::new(candidates, state, disks, uses, now)
         };
-        kept.entry(pool).or_insert_with(new).place(state, settings, pool)
+        kept.entry(pool).or_insert_with(new).place(state, topology, settings, pool)
     }
 }
 
@@ -97,7 +97,7 @@ pub fn place_many(
     let disks = disks(state, topology, pool, now);
     let candidates = candidates(state, topology, settings, pool, &disks, now);
     let mut list = Shortlist::new(candidates, state, disks, count, now);
-    (0..count).map(|_| list.place(state, settings, pool)).collect()
+    (0..count).map(|_| list.place(state, topology, settings, pool)).collect()
 }
 
 /// Places a segment although disks are full, for writes that may use their reserve. A segment takes
@@ -115,7 +115,7 @@ pub fn place_on_full_disks(
     let mut disks = disks(state, topology, pool, now);
     disks.values_mut().for_each(|disk| disk.is_full = false);
     let candidates = candidates(state, topology, settings, pool, &disks, now);
-    Shortlist::new(candidates, state, disks, 1, now).place(state, settings, pool)
+    Shortlist::new(candidates, state, disks, 1, now).place(state, topology, settings, pool)
 }
 
 fn disks(state: &MetaState, topology: &Topology, pool: PoolId, now: Instant) -> Disks {
@@ -168,6 +168,7 @@ impl Shortlist {
     fn place(
         &mut self,
         state: &MetaState,
+        topology: &Topology,
         settings: &Settings,
         pool: PoolId,
     ) -> Result<Vec<CopysetId>, Refusal> {
@@ -177,7 +178,10 @@ impl Shortlist {
 
         let own = || state.copysets().filter(|(_, row)| row.pool == pool);
         let is_full = |id: ChunkserverId| self.disks.get(&id).is_some_and(|disk| disk.is_full);
-        let has_full_member = own().flat_map(|(_, row)| row.servers()).any(is_full);
+        let has_full_member = own().any(|(copyset, row)| {
+            let mut servers = row.replicas.iter().map(|replica| replica.chunkserver());
+            servers.any(|id| is_full(id) && !topology.awaits_snapshot(copyset, id))
+        });
         Err(match own().count() {
             0 => Refusal::unavailable(format!(
                 "the cluster has no copysets yet, start chunkservers in distinct zones: needed={}",

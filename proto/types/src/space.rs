@@ -8,6 +8,7 @@
 //! | [`BACKGROUND_PERCENT`] | everybody. Above it, garbage is given up |
 //! | [`TRANSFER_PERCENT`] | guests, and a transfer that keeps old data beside the new |
 //! | the limit | guests, and replicas that copy what guests have written |
+//! | half of a disk's spare beyond it | those replicas, because a full peer may have that much |
 //! | a reserve beyond it | only what a deletion must write |
 
 /// Work in the background pauses here, and garbage is given up.
@@ -61,6 +62,12 @@ impl Fill {
         Self { used, limit: capacity.saturating_sub(spare) }
     }
 
+    /// That of a disk for replicas that copy their peers. Guests and discards may have taken half
+    /// of the spare bytes of a full peer, and a disk of the same size must hold that too.
+    pub fn for_replicas(used: u64, capacity: u64, spare: u64) -> Self {
+        Self::of_disk(used, capacity, spare.div_ceil(2))
+    }
+
     /// What guests may still take.
     pub fn room(self) -> u64 {
         self.limit.saturating_sub(self.used)
@@ -74,6 +81,19 @@ impl Fill {
     /// What may still be taken for a while.
     pub fn transfer_room(self) -> u64 {
         self.share(TRANSFER_PERCENT).saturating_sub(self.used)
+    }
+
+    /// What transfers may still put beside old data, if they have put `held` bytes there. Near the
+    /// limit that is half of what guests have left, so that a short outage does not cost a whole
+    /// replica.
+    pub fn room_beside_old(self, held: u64) -> u64 {
+        self.transfer_room().max(self.room().saturating_sub(held) / 2)
+    }
+
+    /// Whether `held` bytes beside old data must give way: guests have taken half of what those
+    /// have left to them.
+    pub fn needs_back(self, held: u64) -> bool {
+        self.is_critical() && held >= 2 * self.room()
     }
 
     /// The fill at which work in the background pauses.
@@ -124,5 +144,15 @@ mod tests {
         let states = |used| Fill { used, limit: 1000 };
         assert_eq!([900, 901].map(|used| states(used).is_nearly_full()), [false, true]);
         assert_eq!([950, 951].map(|used| states(used).is_critical()), [false, true]);
+    }
+
+    #[test]
+    fn replicas_get_half_of_the_spare_and_data_beside_old_half_of_the_rest() {
+        assert_eq!(Fill::for_replicas(1000, 1100, 100).room(), 50);
+
+        let fill = |used| Fill { used, limit: 1000 };
+        assert_eq!([800, 960].map(|used| fill(used).room_beside_old(0)), [150, 20]);
+        assert_eq!(fill(975).room_beside_old(15), 5);
+        assert_eq!([989, 990].map(|used| fill(used).needs_back(20)), [false, true]);
     }
 }

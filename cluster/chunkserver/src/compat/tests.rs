@@ -121,5 +121,5 @@ fn chunks_lie_where_they_lay() {
     assert_eq!(read(0, 0).expect("the newer header counts"), [0; 4096]);
     assert_eq!(read(2, 3).expect("reads"), [2; 4096]);
     assert!(matches!(read(1, 0), Err(StoreError::Corrupt { .. })));
-    assert_eq!(store.lost(), [id(1).into()]);
+    assert_eq!(wait(store.lost()), [id(1).into()]);
 }

@@ -9,10 +9,10 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
-use spline_types::space::TransferSpace;
+use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use spline_types::{LogPosition, TenantId};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 /// What a chunkserver reports about itself.
@@ -140,6 +140,8 @@ pub(crate) struct Orders {
     pub nearly_full: HashSet<ChunkserverId>,
     /// Tenants for which it must pause.
     pub nearly_full_tenants: HashSet<TenantId>,
+    /// The disks with little room. An older metadata server tells none.
+    pub fills: HashMap<ChunkserverId, Fill>,
     /// The cluster's level.
     pub level: Level,
     /// The check of all blocks that an operator has asked for.

@@ -175,6 +175,7 @@ impl OrderExecutor {
         self.server.full_tenants.store(Arc::new(orders.full_tenants));
         self.server.nearly_full.store(Arc::new(orders.nearly_full));
         self.server.nearly_full_tenants.store(Arc::new(orders.nearly_full_tenants));
+        self.server.note_fills(orders.fills);
 
         let had = std::mem::replace(&mut self.status.digests, orders.digests);
         // An older metadata server sends everything.

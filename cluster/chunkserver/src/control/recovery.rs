@@ -236,13 +236,8 @@ impl RecoveryReporter {
             if is_due {
                 // A lease that has ended meanwhile does no harm: the replica has all that was
                 // acknowledged when the inventory round began.
-                report.inventories.push(inventory(
-                    *id,
-                    copyset,
-                    status,
-                    lease.is_ok(),
-                    &request.volumes,
-                ));
+                let found = inventory(*id, copyset, status, lease.is_ok(), &request.volumes).await;
+                report.inventories.push(found);
                 tokio::task::yield_now().await;
             }
         }
@@ -250,7 +245,7 @@ impl RecoveryReporter {
     }
 }
 
-fn inventory(
+async fn inventory(
     id: CopysetId,
     copyset: &Copyset,
     status: GroupStatus,
@@ -259,15 +254,15 @@ fn inventory(
 ) -> Inventory {
     let is_wanted = |volume: &VolumeId| only.is_empty() || only.contains(volume);
     let (store, mut volumes) = (&copyset.shared().store, BTreeMap::<_, VolumeInventory>::new());
-    for key in store.keys().into_iter().filter(|key| is_wanted(&key.chunk.volume)) {
-        let map = store.get(key).map(|chunk| chunk.map());
-        let bitmap = map.as_ref().and_then(|map| map.history.bitmap.as_deref());
-        volumes.entry(key.chunk.volume).or_default().add(
-            key.chunk.index.get(),
-            bitmap,
-            key.is_kept(),
-        );
-    }
+    store
+        .for_each_map(|key, chunk| {
+            if is_wanted(&key.chunk.volume) {
+                let (map, volume) = (chunk.map(), volumes.entry(key.chunk.volume).or_default());
+                volume.add(key.chunk.index.get(), map.history.bitmap.as_deref(), key.is_kept());
+            }
+        })
+        .await;
+
     let fence = copyset.shared().fence.read().expect("no panic under the lock");
     for (volume, mark) in fence.marks().iter().filter(|(volume, _)| is_wanted(volume)) {
         volumes.entry(*volume).or_default().epoch = mark.epoch;

@@ -237,11 +237,11 @@ pub async fn repair(
 pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     // Chunks that were deleted after the checkpoint are not lost. That is known once the log has
     // been applied again.
-    while !shared.store.lost().is_empty() && !is_replayed(&shared, &group) {
+    while !is_replayed(&shared, &group) && !shared.store.lost().await.is_empty() {
         tokio::time::sleep(REPLAY_LOOK_EVERY).await;
     }
 
-    let mut lost = shared.store.lost();
+    let mut lost = shared.store.lost().await;
     shared.metrics.lost_chunks.inc_by(lost.len() as u64);
     if !lost.is_empty() {
         let copyset = shared.copyset;
@@ -260,7 +260,8 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
         }
 
         // A cut or a rollback may have copied a map with lost parts meanwhile.
-        lost = left.into_iter().chain(shared.store.lost()).collect();
+        lost = shared.store.lost().await;
+        lost.extend(left);
         lost.sort_unstable();
         lost.dedup();
         if !lost.is_empty() {

@@ -260,9 +260,8 @@ impl Scrub {
                 continue;
             }
 
-            for chunk in
-                copyset.shared().store.keys().into_iter().filter(|key| is_wanted(key.chunk.volume))
-            {
+            let keys = copyset.shared().store.list(|key, _| is_wanted(key.chunk.volume)).await;
+            for chunk in keys {
                 // A map whose slots were all read needs no disk, and would keep heartbeats waiting.
                 tokio::task::yield_now().await;
                 let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };

@@ -155,6 +155,11 @@ impl Sink {
 }
 
 impl SnapshotSink for Sink {
+    fn note_needed(&mut self, is_needed: bool) {
+        let account = &self.shared.account;
+        account.queue().note_needed(account.number, is_needed);
+    }
+
     fn ensure_turn(&mut self) -> io::Result<()> {
         let (account, fill) = (&self.shared.account, self.shared.fill());
         let awaited = account.queue().ask(account.number, fill, Instant::now());

@@ -13,6 +13,7 @@
 //! [`checkpoints`] frees them.
 
 mod apply;
+mod bounded_steps;
 mod checkpoints;
 mod dead_maps;
 mod map_table;
@@ -20,20 +21,20 @@ mod merge;
 mod snapshot_views;
 mod snapshots;
 mod space;
-mod steps;
 mod totals;
 
 pub(crate) use apply::{Change, PartsInSlots};
+pub(crate) use bounded_steps::{Steps, drop_many};
 pub use checkpoints::UnsyncedChanges;
 pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
-pub(crate) use steps::Steps;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
 use super::chunk_map::{Map, Slot};
 use super::map_history::MapId;
 use super::slot_io::Page;
 use super::{Disk, SlotIo, StoreError};
+use bounded_steps::STEP_MAPS;
 use bytes::Bytes;
 use checkpoints::{Checkpoints, DetachedMaps};
 use map_table::MapTable;
@@ -183,14 +184,45 @@ impl ChunkStore {
         self.shared().get(id.into()).is_some()
     }
 
-    /// Returns all chunks that have a living map.
+    /// Returns all chunks that have a living map. For tests: it takes no steps.
     pub fn present(&self) -> Vec<ChunkId> {
         self.shared().iter().filter(|(id, _)| !id.is_kept()).map(|(id, _)| id.chunk).collect()
     }
 
-    /// Returns all maps, also the kept ones.
+    /// Returns all maps, also the kept ones. For tests: it takes no steps.
     pub fn keys(&self) -> Vec<MapId> {
         self.shared().iter().map(|(id, _)| id).collect()
+    }
+
+    /// Calls `visit` with all maps in order, in steps. The maps of one chunk are of one moment.
+    /// `visit` must not use the store.
+    pub async fn for_each_map(&self, mut visit: impl FnMut(MapId, &Chunk) + Send) {
+        let mut first = ChunkId { volume: VolumeId::new(0), index: ChunkIndex::default() };
+        while let Some(next) = self.visit_step(first, &mut visit) {
+            first = next;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the chunk with which the next step begins.
+    fn visit_step(&self, first: ChunkId, visit: &mut impl FnMut(MapId, &Chunk)) -> Option<ChunkId> {
+        let (table, mut last) = (self.shared(), first);
+        for (visited, (id, chunk)) in table.iter_from(first).enumerate() {
+            if visited >= STEP_MAPS && id.chunk != last {
+                return Some(id.chunk);
+            }
+            last = id.chunk;
+            visit(id, chunk);
+        }
+        None
+    }
+
+    /// Returns the maps that are wanted, in order. They are found by [`ChunkStore::for_each_map`].
+    pub async fn list(&self, is_wanted: impl Fn(MapId, &Chunk) -> bool + Send) -> Vec<MapId> {
+        let mut keys = Vec::new();
+        let found = &mut keys;
+        self.for_each_map(move |id, chunk| found.extend(is_wanted(id, chunk).then_some(id))).await;
+        keys
     }
 
     /// Returns all maps of a chunk.
@@ -209,8 +241,8 @@ impl ChunkStore {
     }
 
     /// Returns the maps of which parts are lost.
-    pub fn lost(&self) -> Vec<MapId> {
-        self.shared().iter().filter(|(_, chunk)| chunk.has_lost()).map(|(id, _)| id).collect()
+    pub async fn lost(&self) -> Vec<MapId> {
+        self.list(|_, chunk| chunk.has_lost()).await
     }
 
     /// Reads a range.

@@ -9,6 +9,7 @@ use spline_chunkserver::metrics::NoSpaceCause;
 use spline_chunkserver::replica::copyset::Copyset;
 use spline_chunkserver::state_machine::command::Command;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_BYTES, CHUNK_PART_BYTES as PART};
+use spline_types::space::Fill;
 use spline_types::space::SpacePriority::{self, Background, Discard, Guest, Reserve};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Era, Fault, TenantId, Unavailable, View,
@@ -117,5 +118,20 @@ fn guests_wait_for_a_full_member_while_a_deletion_is_freed() {
             send(copyset, Guest, new).await == Err(Fault::Unavailable(Unavailable::Overloaded))
         })
         .await;
+    });
+}
+
+#[test]
+fn guests_take_only_a_share_of_a_fuller_member_before_its_next_report() {
+    with_a_server(async |server, copyset| {
+        let fill = Fill { used: 0, limit: PART.into() };
+        server.state.note_fills([(ChunkserverId::new(1), fill)].into());
+        let large = zeroes(1, 0, 200 * PART);
+        assert!(matches!(send(copyset, Guest, large).await, Err(Fault::Unavailable(_))));
+        assert_eq!(send(copyset, Guest, zeroes(1, 0, BLOCK)).await, Ok(()), "it overwrites");
+        assert_eq!(send(copyset, Reserve, zeroes(1, 200 * PART, 32 * PART)).await, Ok(()));
+
+        server.state.note_fills(Default::default());
+        assert_eq!(send(copyset, Guest, large).await, Ok(()));
     });
 }

@@ -54,9 +54,11 @@ pub(crate) const MANIFEST_ITEM: u32 = u32::MAX;
 /// How the reason begins if a snapshot is refused only until its turn. Builds that do not know it
 /// send the snapshot again.
 pub(crate) const NOT_YET: &str = "not yet: ";
-/// An empty item with this number asks whether that turn has come. It is sent only to a peer that
-/// has answered with [`NOT_YET`].
+/// An item with this number asks whether that turn has come. It is sent only to a peer that has
+/// answered with [`NOT_YET`].
 pub(crate) const TURN_ITEM: u32 = u32::MAX - 1;
+/// Its data if the group has no quorum without that peer. Otherwise it is empty.
+pub(crate) const NEEDED: &[u8] = &[1];
 
 /// Bytes of a [`Heartbeat`]: group u32 | replica u64 | leader u64 | term u64 | committed u64.
 const HEARTBEAT_BYTES: usize = 36;

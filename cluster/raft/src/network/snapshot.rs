@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::error::NetworkError;
 use tokio::time::Instant;
 
-use crate::codec::message::{MANIFEST_ITEM, NOT_YET, Reply, Request, TURN_ITEM, To};
+use crate::codec::message::{MANIFEST_ITEM, NEEDED, NOT_YET, Reply, Request, TURN_ITEM, To};
 use crate::metrics::Metrics;
 use crate::network::peers::Link;
 use crate::openraft_types::{RpcError, TypeConfig, Vote};
@@ -92,7 +92,7 @@ pub(crate) async fn send(
             receivers.note_refused(to.node);
             // They hold disk space, and the log.
             drop((source, sending));
-            wait_for_turn(to, link, session).await;
+            wait_for_turn(to, link, session, receivers).await;
             return Err(failed(reason));
         }
         other => return Err(failed(format!("{other:?}"))),
@@ -159,9 +159,10 @@ pub(crate) async fn send(
 }
 
 /// Waits until the receiver has room for a snapshot, or fails in another way.
-async fn wait_for_turn(to: To, link: &Link, session: u64) {
+async fn wait_for_turn(to: To, link: &Link, session: u64, receivers: &Receivers) {
     loop {
-        let question = Request::SnapshotItem { session, item: TURN_ITEM, data: Bytes::new() };
+        let data = if receivers.are_needed() { Bytes::from_static(NEEDED) } else { Bytes::new() };
+        let question = Request::SnapshotItem { session, item: TURN_ITEM, data };
         match link.call(to, question, ITEM_LIMIT).await {
             Ok(Reply::Refused(reason)) if reason.starts_with(NOT_YET) => {}
             _ => return,

@@ -17,7 +17,7 @@ use spline_rpc::fault::cause_of;
 use spline_rpc::mds::{self as pb, era_order::Order, operator::Change};
 use spline_rpc::metadata_leader::is_passing;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
-use spline_types::space::TransferSpace;
+use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, TenantId, VolumeId};
 use std::path::Path;
 use std::sync::Arc;
@@ -414,6 +414,12 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         nearly_full: reply.nearly_full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         nearly_full_tenants: (reply.nearly_full_tenants.into_iter())
             .map(|it| TenantId::new(it as u16))
+            .collect(),
+        fills: (reply.disk_fills.into_iter())
+            .map(|it| {
+                let fill = Fill { used: it.used_bytes, limit: it.limit_bytes };
+                (ChunkserverId::new(it.chunkserver), fill)
+            })
             .collect(),
         level: Level::new(reply.level),
         is_demoted: reply.demoted,

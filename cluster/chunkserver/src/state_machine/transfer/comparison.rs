@@ -9,7 +9,7 @@ use super::shared_slots::{Loan, Recipe, extended};
 use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use crate::store::chunk_map::{Map, PARTS, Slot};
-use crate::store::chunk_store::Steps;
+use crate::store::chunk_store::{Steps, drop_many};
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{Chunk, ChunkStore, MapId, StoreError};
 use spline_types::Level;
@@ -92,17 +92,18 @@ pub(super) async fn compare(
         steps.visited_slots().await;
     }
     incoming.keep_only(&listed, &shared.store).await;
+    drop_many(listed, manifest.chunks.len());
     Ok(difference)
 }
 
 /// Counts the slots that only the arriving chunks have, and those that only the replica's have.
 pub(super) async fn count_slots(store: &ChunkStore, incoming: &IncomingChunks) -> Need {
     let mut chunks = BTreeSet::new();
+    store.for_each_map(|id, _| chunks.extend([id.chunk])).await;
     let mut steps = Steps::default();
-    for id in store.keys().into_iter().chain(incoming.keys()) {
-        if chunks.insert(id.chunk) {
-            steps.visited_slots().await;
-        }
+    for id in incoming.keys() {
+        chunks.insert(id.chunk);
+        steps.visited(1).await;
     }
 
     let mut need = Need::default();

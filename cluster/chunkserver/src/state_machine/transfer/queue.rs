@@ -5,7 +5,7 @@
 //!
 //! A transfer runs only if all that it lacks fits beside what the running ones lack, so none waits
 //! for space that another holds. The others wait in a queue. One may overtake those before it only
-//! if there is room for them too, or if they would not fit even alone.
+//! if there is room for them too, if they would not fit even alone, or if their senders are silent.
 
 use spline_types::space::{Fill, TransferSpace};
 use std::collections::BTreeMap;
@@ -14,12 +14,14 @@ use tokio::time::Instant;
 
 /// A transfer leaves the queue if its sender does not ask for this long.
 const ASK_LIMIT: Duration = Duration::from_secs(30);
-/// The same after its turn has come. The sender then makes a manifest first.
+/// The same after its turn has come. The sender then makes a manifest first. Or it is dead, so
+/// after [`ASK_LIMIT`] the transfer keeps only its place, and no room.
 const MANIFEST_LIMIT: Duration = Duration::from_secs(600);
 /// Time for checkpoints and merges to free slots, before a need is reported as too large.
 const FREEING_WAIT: Duration = Duration::from_secs(15);
-/// Time for the scheduler to replace a replica whose transfer is too large. It can not if the
-/// copyset needs that replica for its quorum. The transfer may then use all room of the guests.
+/// Time for the scheduler to replace a replica whose transfer is too large. The transfer may then
+/// use all room of the guests. A replica that its quorum needs can not be replaced, and waits only
+/// for [`FREEING_WAIT`].
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(90);
 /// A need that is too large is counted again after this time, because data may have been deleted.
 const RECOUNT_EVERY: Duration = Duration::from_secs(20);
@@ -53,12 +55,6 @@ impl Need {
     }
 }
 
-/// The room for new data beside old, if such data already takes `held` bytes. Near the limit that
-/// is half of what guests have left, so that a short outage does not cost a whole replica.
-fn temporary_room(fill: Fill, held: u64) -> u64 {
-    fill.transfer_room().max(fill.room().saturating_sub(held) / 2)
-}
-
 /// What a comparison of a manifest has found.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
@@ -79,6 +75,15 @@ struct Claim {
     stage: Stage,
     /// Whether it runs because [`REPLACEMENT_WAIT`] is over.
     is_last_resort: bool,
+    /// Whether its copyset has no quorum without it, as its sender last said.
+    is_needed: bool,
+}
+
+impl Claim {
+    /// Whether it waits, and its sender has asked lately.
+    fn is_asking(self, now: Instant) -> bool {
+        matches!(self.stage, Stage::Waiting(wait) if now < wait.asked + ASK_LIMIT)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -94,6 +99,7 @@ enum Stage {
 
 #[derive(Clone, Copy, Debug)]
 struct Wait {
+    asked: Instant,
     expires: Instant,
     recount_at: Instant,
     /// Since when it would not fit even alone.
@@ -111,14 +117,21 @@ impl Wait {
 pub(super) struct TransferQueue {
     claims: BTreeMap<u64, Claim>,
     places: u64,
-    /// By so many bytes the peers of a full disk may have passed the limit of guests.
-    overshoot: u64,
+    /// The bytes that the disk keeps from guests.
+    spare: u64,
 }
 
 impl TransferQueue {
-    /// That of a disk with so many spare bytes. Guests and discards may take half of them.
+    /// That of a disk with so many spare bytes.
     pub(super) fn new(spare: u64) -> Self {
-        Self { overshoot: spare / 2, ..Self::default() }
+        Self { spare, ..Self::default() }
+    }
+
+    /// Notes whether the quorum of a copyset waits for its replica.
+    pub(super) fn note_needed(&mut self, replica: u64, is_needed: bool) {
+        if let Some(claim) = self.claims.get_mut(&replica) {
+            claim.is_needed = is_needed;
+        }
     }
 
     /// Notes that a sender asks. Returns the need for which it must still wait, if any.
@@ -130,10 +143,10 @@ impl TransferQueue {
         let is_too_large = !self.fits_alone(claim.need, self.settled(replica, fill));
         wait.too_large_since = is_too_large.then(|| wait.too_large_since.unwrap_or(now));
         claim.stage = Stage::Waiting(wait);
-        let is_called = self.fits(replica, claim, fill)
-            || self.is_last_resort(replica, claim, fill, now)
-            || (is_too_large && wait.recount_at <= now);
+        let is_called =
+            self.may_run(replica, claim, fill, now) || (is_too_large && wait.recount_at <= now);
 
+        wait.asked = now;
         wait.expires = now + if is_called { MANIFEST_LIMIT } else { ASK_LIMIT };
         self.claims.insert(replica, Claim { stage: Stage::Waiting(wait), ..claim });
         (!is_called).then_some(claim.need)
@@ -149,7 +162,7 @@ impl TransferQueue {
     ) -> bool {
         self.expire(now);
         let claim = Claim { need, ..self.claim(replica, now) };
-        let fits = self.fits(replica, claim, fill);
+        let fits = self.fits(replica, claim, fill, now);
         let is_last_resort = !fits && self.is_last_resort(replica, claim, fill, now);
         let is_admitted = fits || is_last_resort;
 
@@ -210,9 +223,10 @@ impl TransferQueue {
             Stage::Waiting(_) | Stage::Running { is_complete: true, .. } => false,
             Stage::Running { .. } => self.is_pressed(claim, fill),
             Stage::Interrupted(since) => {
-                let is_in_the_way = fill.is_critical() || self.has_queue(now);
+                let is_in_the_way = || fill.is_critical() || self.waits_for_interrupted(fill, now);
                 self.is_pressed(claim, fill)
-                    || since + if is_in_the_way { RESUME_WAIT } else { ABANDONED_AFTER } <= now
+                    || since + ABANDONED_AFTER <= now
+                    || (since + RESUME_WAIT <= now && is_in_the_way())
             }
         }
     }
@@ -265,14 +279,15 @@ impl TransferQueue {
             need: Need::default(),
             stage: Stage::Interrupted(now),
             is_last_resort: false,
+            is_needed: false,
         })
     }
 
     fn enqueue(&mut self, replica: u64, claim: Claim, recount_after: Duration, now: Instant) {
         let too_large_since =
             if let Stage::Waiting(wait) = claim.stage { wait.too_large_since } else { None };
-        let wait =
-            Wait { expires: now + ASK_LIMIT, recount_at: now + recount_after, too_large_since };
+        let (expires, recount_at) = (now + ASK_LIMIT, now + recount_after);
+        let wait = Wait { asked: now, expires, recount_at, too_large_since };
         let (need, stage) = (claim.need.emptied(), Stage::Waiting(wait));
         self.claims.insert(replica, Claim { need, stage, is_last_resort: false, ..claim });
     }
@@ -296,13 +311,36 @@ impl TransferQueue {
         Fill { used: self.others(replica).fold(fill.used, after), ..fill }
     }
 
-    fn fits(&self, replica: u64, claim: Claim, fill: Fill) -> bool {
+    /// Whether a waiting transfer could run if the interrupted ones were dropped, and only then.
+    fn waits_for_interrupted(&self, fill: Fill, now: Instant) -> bool {
+        let (mut without, mut freed) = (Self::new(self.spare), fill);
+        for (replica, claim) in &self.claims {
+            if matches!(claim.stage, Stage::Interrupted(_)) {
+                freed.used = freed.used.saturating_sub(claim.need.held);
+            } else {
+                without.claims.insert(*replica, *claim);
+            }
+        }
+
+        self.claims.iter().any(|(replica, claim)| {
+            claim.is_asking(now)
+                && !self.may_run(*replica, *claim, fill, now)
+                && without.may_run(*replica, *claim, freed, now)
+        })
+    }
+
+    fn may_run(&self, replica: u64, claim: Claim, fill: Fill, now: Instant) -> bool {
+        self.fits(replica, claim, fill, now) || self.is_last_resort(replica, claim, fill, now)
+    }
+
+    fn fits(&self, replica: u64, claim: Claim, fill: Fill, now: Instant) -> bool {
         let settled = self.settled(replica, fill);
         // One that goes on after an interruption has had its turn.
         let is_ahead = |other: &&Claim| {
             !matches!(other.stage, Stage::Waiting(_))
                 || (claim.need.held == 0
                     && other.place < claim.place
+                    && other.is_asking(now)
                     && self.fits_alone(other.need, settled))
         };
 
@@ -313,7 +351,7 @@ impl TransferQueue {
             is_temporary |= other.need.is_temporary();
         }
         let room = match is_temporary {
-            true => temporary_room(fill, self.held_beside_old()),
+            true => fill.room_beside_old(self.held_beside_old()),
             false => self.lasting_room(fill),
         };
         claim.need.missing == 0 || missing <= room
@@ -321,12 +359,12 @@ impl TransferQueue {
 
     fn fits_alone(&self, need: Need, fill: Fill) -> bool {
         need.missing
-            <= if need.is_temporary() { temporary_room(fill, 0) } else { self.lasting_room(fill) }
+            <= if need.is_temporary() { fill.room_beside_old(0) } else { self.lasting_room(fill) }
     }
 
     /// The room for data that the peers have too.
     fn lasting_room(&self, fill: Fill) -> u64 {
-        (fill.limit + self.overshoot).saturating_sub(fill.used)
+        Fill::for_replicas(fill.used, fill.limit + self.spare, self.spare).room()
     }
 
     fn held_beside_old(&self) -> u64 {
@@ -335,22 +373,21 @@ impl TransferQueue {
     }
 
     fn is_last_resort(&self, replica: u64, claim: Claim, fill: Fill, now: Instant) -> bool {
+        let patience = if claim.is_needed { FREEING_WAIT } else { REPLACEMENT_WAIT };
         let is_overdue = match claim.stage {
-            Stage::Waiting(wait) => wait.is_too_large_for(REPLACEMENT_WAIT, now),
+            Stage::Waiting(wait) => wait.is_too_large_for(patience, now),
             _ => claim.is_last_resort,
         };
         let is_alone = self.others(replica).all(|other| matches!(other.stage, Stage::Waiting(_)));
         is_overdue && is_alone && claim.need.missing < self.lasting_room(fill)
     }
 
-    /// Whether guests need the space that a transfer holds for a while: they have taken half of
-    /// what it has left to them.
+    /// Whether guests need the space that a transfer holds for a while.
     fn is_pressed(&self, claim: Claim, fill: Fill) -> bool {
         if claim.is_last_resort {
             return self.lasting_room(fill) <= claim.need.missing;
         }
-        let is_critical = claim.need.is_temporary() && fill.is_critical();
-        is_critical && self.held_beside_old() >= 2 * fill.room()
+        claim.need.is_temporary() && fill.needs_back(self.held_beside_old())
     }
 }
 
@@ -393,6 +430,46 @@ mod tests {
         assert!(!queue.admit(1, request(300, 300), fill(900), now));
         assert!(!queue.admit(2, request(100, 100), fill(600), now));
         assert!(queue.admit(2, request(100, 100), fill(600), now + ASK_LIMIT));
+    }
+
+    #[test]
+    fn a_sender_that_dies_in_its_turn_keeps_its_place_but_no_room() {
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(!queue.admit(1, request(300, 300), fill(900), now));
+        assert_eq!(queue.ask(1, fill(600), now), None);
+        assert!(!queue.admit(2, request(100, 100), fill(600), now + ASK_LIMIT / 2));
+
+        let later = now + ASK_LIMIT;
+        assert_eq!(queue.ask(2, fill(600), later), None);
+        assert_eq!(queue.ask(1, fill(600), later), None, "its manifest took long");
+        assert!(queue.ask(2, fill(600), later).is_some());
+    }
+
+    #[test]
+    fn a_transfer_that_its_quorum_needs_does_not_wait_for_a_replacement() {
+        for is_needed in [false, true] {
+            let (mut queue, now) = (TransferQueue::default(), Instant::now());
+            assert!(!queue.admit(1, request(80, 80), fill(900), now));
+            queue.note_needed(1, is_needed);
+            assert!(queue.ask(1, fill(900), now).is_some());
+
+            let later = now + FREEING_WAIT;
+            assert_eq!(queue.ask(1, fill(900), later).is_none(), is_needed);
+            assert_eq!(queue.admit(1, request(80, 80), fill(900), later), is_needed);
+        }
+    }
+
+    #[test]
+    fn an_interrupted_transfer_stays_if_its_space_helps_no_waiting_one() {
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(100, 100), fill(600), now));
+        assert!(queue.take(1, 50, fill(600)));
+        queue.interrupt(1, 1, now);
+
+        assert!(!queue.admit(2, request(351, 351), fill(650), now));
+        assert!(!queue.must_give_way(1, fill(650), now + RESUME_WAIT));
+        assert!(!queue.admit(3, request(350, 350), fill(650), now));
+        assert!(queue.must_give_way(1, fill(650), now + RESUME_WAIT));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::shared_slots::Loan;
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::{checked, put_maps, put_position, take_maps, take_position};
 use crate::store::checksum::crc32c;
-use crate::store::chunk_store::Steps;
+use crate::store::chunk_store::{Steps, drop_many};
 use crate::store::slot_io::Page;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
@@ -197,8 +197,8 @@ impl IncomingChunks {
     }
 
     /// The names of all maps.
-    pub(super) fn keys(&self) -> Vec<MapId> {
-        self.chunks.keys().copied().collect()
+    pub(super) fn keys(&self) -> impl Iterator<Item = MapId> + Send {
+        self.chunks.keys().copied()
     }
 
     /// All maps of a chunk.
@@ -221,11 +221,14 @@ impl IncomingChunks {
 
     /// Gives up all other chunks.
     pub(super) async fn keep_only(&mut self, wanted: &BTreeSet<MapId>, store: &ChunkStore) {
-        let mut steps = Steps::default();
+        let (mut others, mut steps) = (Vec::new(), Steps::default());
         for id in self.keys() {
-            if !wanted.contains(&id)
-                && let Some(chunk) = self.chunks.remove(&id)
-            {
+            others.extend((!wanted.contains(&id)).then_some(id));
+            steps.visited(1).await;
+        }
+
+        for id in others {
+            if let Some(chunk) = self.chunks.remove(&id) {
                 self.loans.remove(&id);
                 store.drop_spare(&chunk);
                 steps.visited_slots().await;
@@ -307,7 +310,7 @@ impl IncomingChunks {
     /// If the file can not be deleted.
     pub async fn take(&mut self, dir: &Path) -> io::Result<BTreeMap<MapId, Arc<Chunk>>> {
         self.begin(None, dir).await?;
-        self.loans.clear();
+        drop_many(std::mem::take(&mut self.loans), self.chunks.len());
         Ok(std::mem::take(&mut self.chunks))
     }
 }

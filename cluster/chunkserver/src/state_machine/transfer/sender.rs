@@ -13,7 +13,7 @@
 
 use super::invalid;
 use super::manifest::{Entry, Manifest, encode_item, parts_by_piece};
-use super::pins::{Pins, SlotPins};
+use super::pins::{Pins, SlotPins, drop_before};
 use super::shared_slots::{Recipe, Shares};
 use crate::blocking::blocking;
 use crate::state_machine::checkpoint::Meta;
@@ -21,7 +21,7 @@ use crate::state_machine::fence::FenceTable;
 use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use crate::store::chunk_map::{Map, Slot};
-use crate::store::chunk_store::Steps;
+use crate::store::chunk_store::{Steps, drop_many};
 use crate::store::{Chunk, MapId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -41,9 +41,19 @@ pub struct Source {
     manifest: Manifest,
     /// Until the manifest is made.
     chunks: Option<Vec<ChunkCapture>>,
+    /// Whether all chunks are plain. They are then listed only when the manifest is made.
+    is_all_plain: bool,
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
     pins: Arc<Pins>,
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        let (chunks, unsent) = (self.chunks.take(), std::mem::take(&mut self.unsent));
+        let count = chunks.as_ref().map_or(0, Vec::len) + unsent.len();
+        drop_many((chunks, unsent), count);
+    }
 }
 
 /// Blocks that a transfer has read, and of which some are damaged.
@@ -82,11 +92,11 @@ enum Content {
 
 impl Source {
     /// Returns the last checkpoint, and a reader for the chunks, with the fence of that checkpoint.
+    /// It fails for a chunk that is not plain.
     pub fn new(shared: Arc<Shared>) -> (Checkpoint, Self) {
         let Meta { position, membership, fence, .. } = shared.durable();
         let mut source = Self::empty(shared, position, fence);
-        let keys = source.shared.store.keys();
-        keys.chunk_by(are_one_chunk).for_each(|family| source.add(family));
+        source.is_all_plain = true;
         (Checkpoint { position, membership }, source)
     }
 
@@ -94,20 +104,28 @@ impl Source {
     /// will do, because all is plain. No entry may be applied meanwhile.
     pub async fn exact(shared: &Arc<Shared>, applied: LogPosition) -> Option<Self> {
         let fence = shared.fence.read().expect("no panic under the lock").clone();
-        let keys = shared.store.keys();
+        let (mut keys, mut are_all_plain) = (Vec::new(), true);
+        let note = |key: MapId, chunk: &Chunk| {
+            are_all_plain &= !key.is_kept() && chunk.map().history.is_plain();
+            keys.push(key);
+        };
+        shared.store.for_each_map(note).await;
+
         // The log after the checkpoint may change a clone that is deleted by now. Without its
         // cover, the receiver would answer otherwise.
         let is_needed = fence.deleted() != shared.durable().fence.deleted()
             || !fence.eras().is_empty()
-            || !keys.iter().all(|key| is_plain(shared, *key));
+            || !are_all_plain;
         if !is_needed {
             return None;
         }
 
         let mut source = Self::empty(Arc::clone(shared), Some(applied), fence);
-        let mut steps = Steps::default();
-        let families: Vec<&[MapId]> = keys.chunk_by(are_one_chunk).collect();
-        for family in families {
+        let (mut rest, mut steps) = (&keys[..], Steps::default());
+        while let Some(first) = rest.first() {
+            let count = rest.partition_point(|key| key.chunk == first.chunk);
+            let (family, later) = rest.split_at(count);
+            rest = later;
             source.add(family);
             for _ in family {
                 steps.visited_slots().await;
@@ -119,7 +137,7 @@ impl Source {
     fn empty(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
         let manifest = Manifest { position, fence, chunks: Vec::new() };
         let (chunks, unsent) = (Some(Vec::new()), BTreeMap::new());
-        Self { shared, manifest, chunks, unsent, pins: Arc::default() }
+        Self { shared, manifest, chunks, is_all_plain: false, unsent, pins: Arc::default() }
     }
 
     fn add(&mut self, family: &[MapId]) {
@@ -128,8 +146,16 @@ impl Source {
     }
 }
 
-fn are_one_chunk(one: &MapId, next: &MapId) -> bool {
-    one.chunk == next.chunk
+/// All chunks, taken to be plain. The log is applied again on top, so any later moment will do.
+async fn plain_chunks(shared: &Shared) -> Vec<ChunkCapture> {
+    let (mut chunks, mut last) = (Vec::new(), None);
+    let note = |key: MapId, _: &Chunk| {
+        if last.replace(key.chunk) != Some(key.chunk) {
+            chunks.push(ChunkCapture::Plain(key.chunk));
+        }
+    };
+    shared.store.for_each_map(note).await;
+    chunks
 }
 
 fn is_plain(shared: &Shared, key: MapId) -> bool {
@@ -259,9 +285,9 @@ async fn list(
     shared: &Shared,
     chunks: Vec<ChunkCapture>,
     index: u64,
-) -> io::Result<(Vec<Entry>, Vec<Content>)> {
+) -> io::Result<(Vec<Entry>, BTreeMap<u32, Content>)> {
     let mut entries = Vec::new();
-    let mut contents = Vec::new();
+    let mut contents = BTreeMap::new();
     let level = shared.level();
     for captured in chunks {
         for (id, content, recipe) in captured.into_contents(level).await {
@@ -280,8 +306,8 @@ async fn list(
                 let parts =
                     (level >= Level::SPACE).then(|| parts_by_piece(|part| map.blocks(part) != 0));
                 let loans = Vec::new();
+                contents.insert(entries.len() as u32, content);
                 entries.push(Entry { id, digest, pieces, digests, changed, recipe, parts, loans });
-                contents.push(content);
             }
             // The checksums may all be in memory.
             tokio::task::yield_now().await;
@@ -295,11 +321,12 @@ impl SnapshotSource for Source {
         Box::pin(async move {
             let chunks =
                 self.chunks.take().ok_or_else(|| io::Error::other("a manifest is made once"))?;
+            let chunks = if self.is_all_plain { plain_chunks(&self.shared).await } else { chunks };
             let manifest = std::mem::take(&mut self.manifest);
             self.shared.note_outgoing(&self.pins);
             let (chunks, contents) =
                 list(&self.shared, chunks, index_of(manifest.position)).await?;
-            self.unsent = (0..).zip(contents).collect();
+            self.unsent = contents;
             let copyset = self.shared.copyset;
             blocking(move || Ok(Manifest { chunks, ..manifest }.encode(copyset))).await
         })
@@ -307,7 +334,7 @@ impl SnapshotSource for Source {
 
     fn read(&mut self, item: u32) -> BoxFuture<'static, io::Result<Bytes>> {
         // The receiver asks in the order of the manifest.
-        self.unsent = self.unsent.split_off(&(item / PIECES));
+        drop_before(&mut self.unsent, &(item / PIECES));
         let content = self.unsent.get(&(item / PIECES)).cloned();
         let shared = Arc::clone(&self.shared);
         self.pins.sends_since.get_or_init(Instant::now);

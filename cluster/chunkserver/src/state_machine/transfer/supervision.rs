@@ -8,7 +8,6 @@ use super::comparison::count_slots;
 use super::pins::Pins;
 use super::receiver::IncomingChunks;
 use crate::state_machine::Shared;
-use crate::store::chunk_store::Steps;
 use crate::store::slab::SLOT_BYTES;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -104,7 +103,7 @@ pub(super) async fn look_at_outgoing(shared: &Shared) -> bool {
         let must_give_way = shared.starved.load(Ordering::Acquire)
             || (has_waiting_writes && has_sent)
             || holds_too_much(shared, pins).await;
-        if must_give_way && !pins.all().is_empty() {
+        if must_give_way && !pins.is_empty() {
             pins.release();
             shared.account.admission.unpinned.inc();
         }
@@ -116,14 +115,5 @@ pub(super) async fn look_at_outgoing(shared: &Shared) -> bool {
 /// that gave way for any old content would never end on such a disk.
 async fn holds_too_much(shared: &Shared, pins: &Pins) -> bool {
     let fill = shared.fill();
-    if !fill.is_critical() {
-        return false;
-    }
-
-    let (mut slots, mut steps) = (0, Steps::default());
-    for chunk in pins.all() {
-        slots += chunk.upgrade().map_or(0, |chunk| chunk.count_unshared()) as u64;
-        steps.visited_slots().await;
-    }
-    slots * SLOT_BYTES > fill.room()
+    fill.is_critical() && pins.count_unshared().await * SLOT_BYTES > fill.room()
 }

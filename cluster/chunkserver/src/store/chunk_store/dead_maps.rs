@@ -9,7 +9,7 @@
 //! (`space_comes_back`).
 
 use super::ChunkStore;
-use super::steps::STEP_MAPS;
+use super::bounded_steps::STEP_MAPS;
 use crate::store::map_history::{History, MapId};
 use spline_types::{ChunkId, ChunkIndex, Era, VolumeId};
 use std::collections::BTreeMap;

@@ -112,6 +112,15 @@ impl MapTable {
             .flat_map(|(volume, maps)| maps.0.iter().map(move |(key, map)| (key.id(*volume), map)))
     }
 
+    /// The maps from those of one chunk on, in order.
+    pub(super) fn iter_from(&self, first: ChunkId) -> impl Iterator<Item = (MapId, &Arc<Chunk>)> {
+        self.volumes_from(first.volume).flat_map(move |(volume, maps)| {
+            let index = if *volume == first.volume { first.index } else { ChunkIndex::default() };
+            let maps = maps.0.range(Key { index, until: Era::default() }..);
+            maps.map(move |(key, map)| (key.id(*volume), map))
+        })
+    }
+
     pub(super) fn into_maps(self) -> impl Iterator<Item = Arc<Chunk>> {
         self.volumes.into_values().flat_map(VolumeMaps::into_maps)
     }

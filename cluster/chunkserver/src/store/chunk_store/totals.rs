@@ -68,14 +68,14 @@ pub(super) struct Totals {
 }
 
 impl ChunkStore {
-    /// Returns the bytes on disk by volume, as [`ChunkStore::stored_bytes`] does.
+    /// Returns the bytes on disk by volume, after a [recount](ChunkStore::recount).
     pub fn usage(&self) -> Vec<(VolumeId, u64)> {
+        self.recount();
         self.stored_bytes().volumes
     }
 
-    /// Returns the bytes on disk, after a [recount](ChunkStore::recount).
+    /// Returns the bytes on disk, as of the last [recount](ChunkStore::recount).
     pub fn stored_bytes(&self) -> StoredBytes {
-        self.recount();
         let totals = self.totals();
         let used = totals.volumes.iter().filter(|(_, count)| count.sum.all > 0);
         let snapshots: u64 = totals.volumes.values().map(|count| count.sum.snapshots).sum();

@@ -11,7 +11,7 @@
 
 use spline_types::lock::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -36,6 +36,8 @@ pub(crate) struct Receivers {
     all: Mutex<HashMap<NodeId, Receiver>>,
     /// Those that had no room for their last snapshot. A new leader knows nothing else of them.
     refused: Mutex<HashSet<NodeId>>,
+    /// Whether the group has no quorum without those.
+    are_needed: AtomicBool,
     /// Transfers that pace proposals now.
     pacing: AtomicUsize,
     may_propose: Notify,
@@ -117,6 +119,16 @@ impl Receivers {
     /// Whether `node` has installed no snapshot since it had no room for one.
     pub(crate) fn was_refused(&self, node: NodeId) -> bool {
         self.refused.lock().contains(&node)
+    }
+
+    /// Notes whether the group has no quorum without the receivers that had no room.
+    pub(crate) fn note_needed(&self, are_needed: bool) {
+        self.are_needed.store(are_needed, Ordering::Relaxed);
+    }
+
+    /// What [`Receivers::note_needed`] was last told.
+    pub(super) fn are_needed(&self) -> bool {
+        self.are_needed.load(Ordering::Relaxed)
     }
 
     /// Counts the bytes of an item.

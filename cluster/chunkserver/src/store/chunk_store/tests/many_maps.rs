@@ -1,7 +1,7 @@
 //! No step of a deletion, a checkpoint or a heartbeat grows with the number of maps.
 
 use super::{Bench, range};
-use crate::store::chunk_store::steps::STEP_MAPS;
+use crate::store::chunk_store::bounded_steps::STEP_MAPS;
 use crate::store::chunk_store::{Change, ChunkStore};
 use crate::store::map_history::Moment;
 use crate::store::slab::SLOT_BYTES;
@@ -182,6 +182,7 @@ fn a_heartbeat_counts_only_changed_chunks_and_only_so_many_maps() {
     assert_eq!(store.recount(), 0);
 
     change(store, 7, SMALL.snapshots + 1, ChunkOp::Write, 0);
+    assert_eq!(store.stored_bytes().snapshots, 0, "it counts nothing");
     assert_eq!(store.recount(), of_a_chunk);
     let stored = store.stored_bytes();
     assert_eq!(stored.volumes, [(VOLUME, SMALL.bytes() + SLOT_BYTES)]);
@@ -189,6 +190,7 @@ fn a_heartbeat_counts_only_changed_chunks_and_only_so_many_maps() {
 
     store.drop_dead(VOLUME, all_dead);
     while step(store) {}
+    store.recount();
     let stored = store.stored_bytes();
     assert_eq!((stored.volumes, stored.snapshots), (vec![(VOLUME, SMALL.bytes())], 0));
 }
@@ -199,4 +201,16 @@ fn a_diff_across_many_maps_lets_other_tasks_run() {
     let diff = |newer| bench.store.diff(chunk(0), Era::FIRST, Era::new(newer)).now_or_never();
     assert!(diff(2).is_some(), "it has visited the maps of later snapshots");
     assert!(diff(SMALL.snapshots).is_none());
+}
+
+#[test]
+fn a_walk_through_all_maps_takes_steps_that_end_with_a_chunk() {
+    let bench = SMALL.bench();
+    let (store, of_a_chunk) = (&bench.store, SMALL.snapshots as usize + 1);
+    let mut visited = 0;
+    assert!(store.for_each_map(|_, _| visited += 1).now_or_never().is_none());
+    assert_eq!(visited, STEP_MAPS.next_multiple_of(of_a_chunk));
+
+    assert_eq!(wait(store.list(|_, _| true)), store.keys());
+    assert!(store.lost().now_or_never().is_none());
 }
