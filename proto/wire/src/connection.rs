@@ -534,7 +534,7 @@ enum Buffered {
 
 fn finish(head: Head, meta: Bytes, payload: Bytes) -> Result<Frame, WireError> {
     let Head { kind, request, payload_crc, .. } = head;
-    if crc32c([&payload[..]]) != payload_crc {
+    if crc32c(&payload) != payload_crc {
         return Err(WireError::Payload { kind, request });
     }
     let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };

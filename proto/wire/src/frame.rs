@@ -121,9 +121,10 @@ impl Frame {
         header[8..16].copy_from_slice(&self.request.to_le_bytes());
         header[16..20].copy_from_slice(&meta.to_le_bytes());
         header[20..24].copy_from_slice(&payload.to_le_bytes());
-        header[28..32]
-            .copy_from_slice(&crc32c(self.payload.iter().map(Bytes::as_ref)).to_le_bytes());
-        let crc = crc32c([&header[..], &self.meta]);
+        header[28..32].copy_from_slice(
+            &crc32c_of_parts(self.payload.iter().map(Bytes::as_ref)).to_le_bytes(),
+        );
+        let crc = crc32c_of_parts([&header[..], &self.meta]);
         header[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         Some(header)
     }
@@ -193,7 +194,7 @@ impl Head {
     pub fn verify(header: &[u8; HEADER_BYTES], meta: &[u8]) -> Result<(), WireError> {
         let mut zeroed = *header;
         zeroed[CRC_AT..CRC_AT + 4].fill(0);
-        let seen = crc32c([&zeroed[..], meta]);
+        let seen = crc32c_of_parts([&zeroed[..], meta]);
         if header[CRC_AT..CRC_AT + 4] == seen.to_le_bytes() {
             Ok(())
         } else {
@@ -202,11 +203,18 @@ impl Head {
     }
 }
 
-/// CRC-32C (CRC-32/ISCSI) over consecutive parts; 0 for no bytes.
-pub fn crc32c<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u32 {
+/// CRC-32C (CRC-32/ISCSI). It is not inlined, so that crates that are not optimised get it from
+/// this one, which always is.
+#[inline(never)]
+pub fn crc32c(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
+}
+
+/// [`crc32c`] over consecutive parts; 0 for no bytes.
+pub fn crc32c_of_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u32 {
     let mut parts = parts.into_iter();
     let first = parts.next().unwrap_or_default();
-    let Some(second) = parts.next() else { return crc_fast::crc32_iscsi(first) };
+    let Some(second) = parts.next() else { return crc32c(first) };
     let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     digest.update(first);
     digest.update(second);

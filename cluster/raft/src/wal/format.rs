@@ -10,6 +10,7 @@
 //! earlier use can never pass for new data, and a missing batch shows as a gap. The log's random
 //! number prevents that data written by guests passes for a batch.
 
+use spline_wire::frame::crc32c;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -47,10 +48,6 @@ pub const VERSIONS: Versions = Versions::new(&[
     // segment header 64 of 4096 bytes, batch header 48 bytes, record header 32 bytes, crc32c
     (1, Level::FIRST),
 ]);
-
-fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(bytes)
-}
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];

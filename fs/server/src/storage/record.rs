@@ -6,7 +6,7 @@
 use super::StorageError;
 use bytes::{Buf, Bytes};
 use spline_files::limits::BLOCK_BYTES;
-use spline_wire::frame::crc32c;
+use spline_wire::frame::crc32c_of_parts;
 
 /// The version of superblocks, batches and rows.
 ///
@@ -37,7 +37,7 @@ pub(super) fn encode(context: &[u8], body: &[u8]) -> Bytes {
 
 fn encode_as(version: u32, context: &[u8], body: &[u8]) -> Bytes {
     let (version, length) = (version.to_le_bytes(), (body.len() as u32).to_le_bytes());
-    let checksum = crc32c([context, &version, &length, body]).to_le_bytes();
+    let checksum = crc32c_of_parts([context, &version, &length, body]).to_le_bytes();
     let mut record = [MAGIC, &checksum, &version, &length, body].concat();
     record.resize(record.len().next_multiple_of(BLOCK_BYTES as usize), 0);
     record.into()
@@ -52,7 +52,7 @@ pub(super) fn length(block: &[u8]) -> Option<u64> {
 pub(super) fn decode(context: &[u8], record: &[u8]) -> Result<Option<Bytes>, StorageError> {
     let whole = Header::of(record).filter(|header| {
         let checked = record.get(CHECKED_FROM..header.end);
-        checked.is_some_and(|checked| crc32c([context, checked]) == header.checksum)
+        checked.is_some_and(|checked| crc32c_of_parts([context, checked]) == header.checksum)
     });
     match whole {
         Some(Header { version, .. }) if version != VERSION => Err(StorageError::Version(version)),

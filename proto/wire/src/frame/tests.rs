@@ -90,7 +90,7 @@ proptest! {
         prop_assert!(Head::verify(&header, &meta).is_ok());
         prop_assert_eq!((head.kind, head.request), (kind, request));
         prop_assert_eq!(head.payload_bytes, frame.payload_bytes());
-        prop_assert_eq!(head.payload_crc, crc32c([&frame.into_payload()[..]]));
+        prop_assert_eq!(head.payload_crc, crc32c(&frame.into_payload()));
     }
 
     #[test]
