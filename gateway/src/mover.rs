@@ -17,7 +17,6 @@ pub(crate) use report::{Order, Report, State, Stop};
 use spline_types::lock::Mutex;
 use spline_types::{MoveRecord, VolumeName};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -26,8 +25,6 @@ use tracing::{info, warn};
 const RUNNING_MAX: usize = 16;
 /// Most moves in the table, with those that have ended.
 const LISTED_MAX: usize = 64;
-/// Longest wait for a cancelled move to end. The caller waits for 30 s.
-const CANCEL_LIMIT: Duration = Duration::from_secs(25);
 
 /// The moves of a gateway.
 pub(crate) struct Mover {
@@ -181,15 +178,8 @@ impl Mover {
             )));
         }
         cancelled.cancel();
-        let mut changes = report.subscribe();
         // The sender is here.
-        let ended = async { changes.wait_for(|report| report.state.has_ended()).await.is_ok() };
-        tokio::time::timeout(CANCEL_LIMIT, ended).await.map_err(|_| {
-            OpenError::Held(format!(
-                "the move has not ended yet, it still wipes its copy or switches; repeat this \
-                 command to wait for that: volume={name} waited={CANCEL_LIMIT:?}"
-            ))
-        })?;
+        let _ = report.subscribe().wait_for(|report| report.state.has_ended()).await;
         Ok(report.borrow().clone())
     }
 

@@ -12,8 +12,7 @@
 //! links then find the destination under the name and the identity that they know.
 //!
 //! A move that lacks space gives way: it ends, and wipes the destination. Its next attempt would do
-//! that anyway, and guests may need the space before (`background_never_fills`). One that is
-//! cancelled wipes it too, unless the metadata server deletes it.
+//! that anyway, and guests may need the space before (`background_never_fills`).
 
 use super::copy::{copy, next_data, wipe};
 use super::participant::{Participant, hold};
@@ -114,26 +113,10 @@ pub(super) async fn run(
     tokio::join!(source.leave(), destination.leave());
 
     let id = steps.id;
-    let has_claimed = steps.destination.engine.move_record().is_destination_of(id);
     drop(steps);
     match outcome {
         Err(Stop::NoSpace(why)) => Err(give_way(links, report, id, &why).await),
-        Err(Stop::Cancelled) if order.is_none() && has_claimed => {
-            Err(wipe_cancelled(links, report, id).await)
-        }
         outcome => outcome,
-    }
-}
-
-/// Wipes the copy of a move to a new name that was cancelled.
-async fn wipe_cancelled(links: &Links, report: &watch::Sender<Report>, id: MoveId) -> Stop {
-    let name = report.borrow().destination.clone();
-    match wipe_copy(links, &name, id).await {
-        Ok(_) => Stop::Cancelled,
-        Err(stop) => Stop::Failed(format!(
-            "it was cancelled, but the unfinished copy still takes space; repeat the move, or \
-             delete {name}: {stop}"
-        )),
     }
 }
 

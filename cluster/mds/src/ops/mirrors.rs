@@ -215,7 +215,6 @@ pub(crate) async fn promote(
 /// Nobody is primary from the start of a switchover to its end, so its last round must be possible.
 fn ensure_can_receive(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
     space::ensure_may_receive(context, mirror, true)?;
-    space::ensure_round_fits(context, mirror)?;
     context.meta_log.peek(|state| {
         let mut volumes = state.volumes_in(mirror);
         volumes.try_for_each(|volume| {

@@ -96,17 +96,13 @@ fn a_cancelled_move_leaves_the_source_as_it_was() -> anyhow::Result<()> {
     moves::run(&rig, &format!("{a} {b} {SLOWLY} --no-wait"))?;
     refused(&rig, &format!("{a} {b}2"), "is being moved")?;
     load.wait_for_progress(ANSWERS)?;
-    let has_data = || fs::read(path(&b)).map(|bytes| bytes.iter().any(|byte| *byte != 0));
-    eventually("the copy to have data", || Ok(has_data().unwrap_or(false)))?;
     assert_eq!(moves::run(&rig, &format!("--cancel {a}"))?["state"], "cancelled");
-    ensure!(!has_data()?, "the copy was not wiped");
     eventually("the file to be lent again", || {
         Ok(rig.gateway_status()?["sessions"][0]["lent_links"] == 1)
     })?;
     load.finish()?;
 
-    // What an interrupted attempt has left must not shine through a hole.
-    fs::write(path(&b), vec![7; EXPORT_BYTES as usize])?;
+    // What the first attempt has left must not shine through a hole.
     let source = fs::File::options().write(true).open(path(a))?;
     let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
     rustix::fs::fallocate(source, hole, 0, EXPORT_BYTES / 2)?;

@@ -9,10 +9,6 @@ use std::path::{Path, PathBuf};
 
 const SCRIPT: &str = include_str!("scripts/emulated_node.sh");
 const MEMORY_KIB: u64 = 3 << 20;
-/// These turn off what is slow in emulation. With random addresses, QEMU would translate a program
-/// anew each time it runs.
-const KERNEL_ARGUMENTS: &str =
-    "console=ttyS0 loglevel=5 norandmaps mitigations=off no5lvl init_on_alloc=0 audit=0 apparmor=0";
 /// Stands for a newline, so that a command and its answer are one line each.
 const NEWLINE: &str = "\u{1}";
 
@@ -47,9 +43,6 @@ impl EmulatedNode {
             ["-device", "virtio-blk-pci,drive=var"],
             ["-netdev", &format!("tap,id=switch,ifname={tap},script=no,downscript=no")],
             ["-device", &format!("virtio-net-pci,netdev=switch,mac=02:00:00:00:01:0{number}")],
-            // With these two, programs copy memory by an instruction that QEMU runs byte by byte.
-            ["-cpu", "max,erms=off,fsrm=off"],
-            ["-append", KERNEL_ARGUMENTS],
         ]
         .map(|pair| pair.map(str::to_owned))
         .concat();

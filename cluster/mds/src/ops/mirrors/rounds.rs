@@ -124,7 +124,6 @@ pub(crate) async fn meet(
     }
 
     change(context, at.id, MirrorChange::StepDown(next.generation)).await?;
-    context.mirrors().of(at.id).obstacle = None;
     tracing::info!(mirror = %next.name, site = %next.site, "the primary steps down");
     Ok(())
 }
@@ -141,12 +140,7 @@ fn ensure_can_finish(
     }
     let problem = leadership.context.mirrors().of(mirror.id).problem.clone();
     if !problem.is_empty() {
-        let era = state.volumes_in(mirror).next().map(|volume| volume.lineage.era);
-        leadership.context.mirrors().of(mirror.id).refused_in = era;
         return Err(Refusal::unavailable(problem));
-    }
-    if leadership.context.mirrors().of(mirror.id).has_backlog(mirror) {
-        return Err(Refusal::unavailable("the standby is behind; try again after the next round"));
     }
     if state.has_grown(mirror) {
         return Err(Refusal::unavailable("a volume has grown; try again after the next round"));
@@ -208,11 +202,11 @@ pub(crate) fn next_step(
         return Some(Step::Verify);
     }
 
-    let may_be_refused = state.has_grown(mirror) || registry.of(mirror.id).has_backlog(mirror);
     let (is_due, pause) = if mirror.role == Role::Demoting {
         (!has_base || own.last_round != own.point, SWITCHOVER_PAUSE)
-    } else if report.wants_primary && may_be_refused && state.may_step_down(mirror).is_ok() {
-        // The standby may lack the room. That must show while this side is still primary.
+    } else if report.wants_primary && state.has_grown(mirror) && state.may_step_down(mirror).is_ok()
+    {
+        // The standby may refuse the new size. That must show while this side is still primary.
         (true, SWITCHOVER_PAUSE)
     } else {
         let (age, every) =

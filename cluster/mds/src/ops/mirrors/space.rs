@@ -13,9 +13,9 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, PointId, Role};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::room::Room;
+use spline_types::TenantId;
 use spline_types::ordered::set_of;
 use spline_types::space::SpacePriority;
-use spline_types::{ByteSize, TenantId};
 use std::time::Instant;
 
 /// The attempt of a round that has only undone another. Those of workers are random.
@@ -133,28 +133,6 @@ pub(super) fn ensure_may_receive(
             Err(Refusal::no_space(format!("the standby {what}, because at its site {why}")))
         })
     })
-}
-
-/// Checks before a switchover that the rest of a round which has begun fits into a standby.
-///
-/// # Errors
-/// `NoSpace`.
-pub(super) fn ensure_round_fits(context: &Context, mirror: &Mirror) -> Result<(), Refusal> {
-    let peer = context.mirrors().peer(mirror.id, Instant::now()).cloned();
-    let primary = peer.filter(|it| it.side.is_some_and(|side| side.role == Role::Primary));
-    let need = mirror.receiving.and(primary).map_or(0, |it| it.unsent_bytes);
-
-    let room = context.meta_log.peek(|state| room_of(context, state, mirror, |it| it.id.tenant()));
-    if need <= room.guests {
-        return Ok(());
-    }
-    Err(Refusal::no_space(format!(
-        "the running round needs up to {}, but the standby has room for {}; free space at its site \
-         first, see spline df and spline tenant ls: mirror={}",
-        ByteSize(need),
-        ByteSize(room.guests),
-        mirror.name
-    )))
 }
 
 /// How the receiver of a round writes, after [`ensure_may_receive`] has let it pass.

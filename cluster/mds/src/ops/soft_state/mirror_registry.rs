@@ -87,8 +87,6 @@ pub(crate) struct Observed {
     pub asked: Option<Instant>,
     /// Why this side has last refused one, and when.
     pub obstacle: Option<(String, Instant)>,
-    /// The era of its first volume when it last refused one because rounds failed.
-    pub refused_in: Option<Era>,
     /// When the last cut was attempted.
     pub attempted: Option<Instant>,
     /// The last cut.
@@ -109,13 +107,6 @@ impl Observed {
     /// Notes that a round is cut, or has made progress.
     pub(crate) fn advance(&mut self, now: Instant) {
         (self.advanced, self.has_failed) = (Some(now), false);
-    }
-
-    /// Whether the standby may lack all that guests wrote while rounds failed. That can be more
-    /// than fits there, which must show while this side is still primary.
-    pub(crate) fn has_backlog(&self, mirror: &Mirror) -> bool {
-        let confirmed = mirror.point.as_ref().and_then(|point| point.eras.first());
-        self.refused_in.is_some_and(|era| confirmed.is_none_or(|it| *it < era))
     }
 
     /// Takes what this site's worker tells. Only a sender tells the unsent bytes.
