@@ -19,22 +19,24 @@ fn run(seed: u64, detail: &[&str]) -> String {
 }
 
 /// Runs a seed, which must reach what these counters count.
-fn reach(seed: u64, counters: &[&str]) {
-    reach_with([seed], counters);
+fn reach(seed: u64, counters: &[&str]) -> String {
+    reach_with([seed], counters)
 }
 
 /// Runs seeds until they have reached that together. Any change of a message changes the course
-/// of a seed, so a test that is not about one bug has spare seeds.
-fn reach_with(seeds: impl IntoIterator<Item = u64>, counters: &[&str]) {
-    let mut missing = counters.to_vec();
+/// of a seed, so a test that is not about one bug has spare seeds. Returns what the first
+/// seed prints.
+fn reach_with(seeds: impl IntoIterator<Item = u64>, counters: &[&str]) -> String {
+    let (mut missing, mut first) = (counters.to_vec(), None);
     for seed in seeds {
         let text = run(seed, &["--quiet"]);
         let counts = text.split_whitespace().filter_map(|word| word.split_once('='));
         for (reached, _) in counts.filter(|(_, count)| *count != "0") {
             missing.retain(|counter| *counter != reached);
         }
+        let first = first.get_or_insert(text);
         if missing.is_empty() {
-            return;
+            return std::mem::take(first);
         }
     }
     panic!("{NEW_PLAN}: missing={missing:?}");
@@ -136,8 +138,8 @@ fn an_old_copy_of_a_directory_does_not_vote() {
 #[test]
 fn writes_to_encrypted_volumes_keep_their_edges_and_the_run_repeats_exactly() {
     const SEED: u64 = 11;
-    reach(SEED, &["volume.encrypted", "request.part_of_unit"]);
-    assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
+    let first = reach(SEED, &["volume.encrypted", "request.part_of_unit"]);
+    assert_eq!(first, run(SEED, &["--quiet"]));
 }
 
 /// These seeds have found no bug.
@@ -156,10 +158,10 @@ fn snapshots_and_their_diffs_hold_among_splits_merges_and_crashes() {
 /// Nor have these, of which the first two are encrypted. Only their operator may evict a mount.
 #[test]
 fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly() {
-    const SEED: u64 = 4_294_967_314;
-    let seeds = [4_294_967_303, SEED, 4_294_967_302, 4_294_967_305];
-    reach_with(seeds, &["file_system.encrypted", "path.stored_answer", "check.open_orphan"]);
-    assert_eq!(run(SEED, &["--quiet"]), run(SEED, &["--quiet"]));
+    let seeds = [4_294_967_303, 4_294_967_314, 4_294_967_302, 4_294_967_305];
+    let first =
+        reach_with(seeds, &["file_system.encrypted", "path.stored_answer", "check.open_orphan"]);
+    assert_eq!(first, run(seeds[0], &["--quiet"]));
 }
 
 /// Nor has this one.

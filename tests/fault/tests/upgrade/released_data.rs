@@ -60,11 +60,8 @@ fn copy(export: &Export, file: &Path) -> anyhow::Result<()> {
 }
 
 fn digest(file: &Path) -> anyhow::Result<String> {
-    let digest = "import hashlib, sys; print(hashlib.file_digest(open(sys.argv[1], 'rb'), \
-                  'sha256').hexdigest())";
-    let said =
-        Tool::new("python3").args(["-c".as_ref(), digest.as_ref(), file.as_os_str()]).run()?;
-    Ok(said.trim().to_owned())
+    let said = Tool::new("openssl").args(["dgst", "-sha256", "-r"]).args([file]).run()?;
+    Ok(said.split(' ').next().unwrap_or_default().to_owned())
 }
 
 /// Like [`block::fill`], but with repeated bytes, which an archive compresses well.
