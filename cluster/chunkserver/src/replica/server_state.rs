@@ -3,7 +3,7 @@
 pub(crate) mod space_estimates;
 
 use arc_swap::ArcSwap;
-use space_estimates::{Holder, SpaceEstimates};
+use space_estimates::{Holder, ReportedFills, SpaceEstimates};
 use spline_raft::{Address, HostId, NodeId, RaftHost};
 use spline_types::lock::Mutex;
 use spline_types::space::Fill;
@@ -31,7 +31,7 @@ pub struct ServerState {
     /// Tenants that have all the maps that they may have on this chunkserver.
     pub(crate) tenants_at_map_limit: ArcSwap<HashSet<TenantId>>,
     /// The chunkservers that guests could fill within seconds, by their last reports.
-    pub(crate) fills: ArcSwap<HashMap<ChunkserverId, Fill>>,
+    pub(crate) fills: ArcSwap<ReportedFills>,
     /// What those reports may still lack.
     pub(crate) space: Mutex<SpaceEstimates>,
     /// Addresses and identities of the peers, as the metadata server last said.
@@ -73,11 +73,11 @@ impl ServerState {
 
     /// Takes the fills that the metadata server has told, after [`Self::full`] of the same answer.
     pub fn note_fills(&self, fills: HashMap<ChunkserverId, Fill>) {
-        let (full, now) = (self.full.load(), Instant::now());
+        let full = self.full.load();
         for (disk, fill) in fills.iter().filter(|(disk, _)| full.contains(*disk)) {
-            self.space.lock().note_used(*disk, fill.used, now);
+            self.space.lock().note_used(*disk, fill.used);
         }
-        self.fills.store(Arc::new(fills));
+        self.fills.store(Arc::new(ReportedFills::new(fills, Instant::now())));
     }
 
     /// Bytes that all requests under way may take together.
@@ -94,7 +94,7 @@ impl ServerState {
             nearly_full: ArcSwap::default(),
             nearly_full_tenants: ArcSwap::default(),
             tenants_at_map_limit: ArcSwap::default(),
-            fills: ArcSwap::default(),
+            fills: ArcSwap::from_pointee(ReportedFills::new(HashMap::new(), Instant::now())),
             space: Mutex::default(),
             book: ArcSwap::default(),
             identity,

@@ -149,12 +149,11 @@ impl Copyset {
 
         let is_paced = lasting > 0 && priority <= SpacePriority::Guest;
         let fuller = if is_paced { self.fuller_voters() } else { Vec::new() };
-        if fuller.iter().any(|voter| lasting > voter.share) {
-            return Ok(Admission::InPieces);
-        }
         let unreported = |disk| self.server.space.lock().unreported(disk, Instant::now());
         if fuller.iter().any(|voter| unreported(voter.disk) + lasting > voter.share) {
-            return Err(self.as_leader(LATER));
+            // Whole, a large change could wait for ever behind small ones.
+            let is_large = lasting > Slabs::PIECE_SLOTS.into();
+            return if is_large { Ok(Admission::InPieces) } else { Err(self.as_leader(LATER)) };
         }
 
         let slabs = &store.disk().slabs;
@@ -343,9 +342,7 @@ impl Copyset {
         }
         if facts.members == Fullness::Full {
             for disk in self.full_voters() {
-                let mut notes = self.server.space.lock();
-                notes.note_taken(Holder::Disk(disk), lasting);
-                notes.note_admitted(disk, lasting, Instant::now());
+                self.server.space.lock().note_taken(Holder::Disk(disk), lasting);
             }
         }
     }
@@ -364,10 +361,8 @@ impl Copyset {
 
     /// The others need no pacing, because this disk refuses guests in time for them.
     fn fuller_voters(&self) -> Vec<FullerVoter> {
-        let fills = self.server.fills.load();
-        if fills.is_empty() {
-            return Vec::new();
-        }
+        let reported = self.server.fills.load();
+        let Some(fills) = reported.current(Instant::now) else { return Vec::new() };
 
         let slabs = &self.shared.store.disk().slabs;
         let own_room = slabs.fill_with(0).room();

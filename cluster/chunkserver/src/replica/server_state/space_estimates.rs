@@ -4,6 +4,7 @@
 //! Called by the copyset. Pure. Must not know: copysets, priorities. Invariants: `bounded`.
 
 use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::space::Fill;
 use spline_types::{ChunkserverId, TenantId};
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,6 +18,28 @@ const FREEING_MAX: Duration = Duration::from_secs(60);
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Admissions within this time are counted together.
 const COUNT_STEP: Duration = Duration::from_millis(100);
+/// Without the metadata servers, the fills that they have told count for this long.
+const FILLS_HOLD: Duration = Duration::from_secs(10);
+
+/// The disks that guests could fill within seconds, as the metadata server has last told.
+pub(crate) struct ReportedFills {
+    disks: HashMap<ChunkserverId, Fill>,
+    heard: Instant,
+}
+
+impl ReportedFills {
+    pub(crate) fn new(disks: HashMap<ChunkserverId, Fill>, heard: Instant) -> Self {
+        Self { disks, heard }
+    }
+
+    /// None if there are no such disks, or if the report is old.
+    pub(crate) fn current(
+        &self,
+        now: impl Fn() -> Instant,
+    ) -> Option<&HashMap<ChunkserverId, Fill>> {
+        (!self.disks.is_empty() && now() < self.heard + FILLS_HOLD).then_some(&self.disks)
+    }
+}
 
 /// Something that can be full.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -43,8 +66,8 @@ struct Admitted {
 pub(crate) struct SpaceEstimates {
     /// Slots that were admitted since the holder became full, unless a report shows them freed.
     taken: HashMap<Holder, u64>,
-    /// The used bytes of each full disk, by the first report that called it full.
-    used_when_full: HashMap<ChunkserverId, u64>,
+    /// The used bytes of each full disk, by its last report.
+    used: HashMap<ChunkserverId, u64>,
     /// The oldest first.
     recent: HashMap<ChunkserverId, VecDeque<Admitted>>,
     freeing: HashMap<ChunkserverId, Freeing>,
@@ -63,7 +86,7 @@ impl SpaceEstimates {
     /// Forgets what was taken of those that have room again.
     pub(crate) fn keep_taken(&mut self, is_full: impl Fn(Holder) -> bool) {
         self.taken.retain(|holder, _| is_full(*holder));
-        self.used_when_full.retain(|disk, _| is_full(Holder::Disk(*disk)));
+        self.used.retain(|disk, _| is_full(Holder::Disk(*disk)));
     }
 
     /// How many slots were admitted for a disk that its reports may still lack.
@@ -83,12 +106,12 @@ impl SpaceEstimates {
         }
     }
 
-    /// Takes the report of a full disk. No more of its reserve is gone than it has grown by.
-    pub(crate) fn note_used(&mut self, disk: ChunkserverId, used_bytes: u64, now: Instant) {
-        let first = *self.used_when_full.entry(disk).or_insert(used_bytes);
-        let grown = used_bytes.saturating_sub(first) / u64::from(CHUNK_PART_BYTES);
-        let most = grown + self.unreported(disk, now);
-        self.taken.entry(Holder::Disk(disk)).and_modify(|taken| *taken = most.min(*taken));
+    /// Takes the report of a full disk. Only a fall gives reserve back: a disk that has not grown
+    /// may just be late with what is logged.
+    pub(crate) fn note_used(&mut self, disk: ChunkserverId, used_bytes: u64) {
+        let before = self.used.insert(disk, used_bytes).unwrap_or(used_bytes);
+        let freed = before.saturating_sub(used_bytes) / u64::from(CHUNK_PART_BYTES);
+        self.taken.entry(Holder::Disk(disk)).and_modify(|it| *it = it.saturating_sub(freed));
     }
 
     /// Notes that a disk is about to free slots.
@@ -131,19 +154,23 @@ mod tests {
 
     #[test]
     fn what_a_full_disk_has_freed_is_open_again() {
-        let (mut notes, start) = (SpaceEstimates::default(), Instant::now());
-        let bytes = |slots: u64| slots * u64::from(CHUNK_PART_BYTES);
-        notes.note_used(DISK, bytes(1000), start);
+        let mut notes = SpaceEstimates::default();
         notes.note_taken(Holder::Disk(DISK), 50);
-        notes.note_admitted(DISK, 50, start);
 
-        let mut taken_after = |slots, now| {
-            notes.note_used(DISK, bytes(slots), now);
+        let mut taken_after = |slots: u64| {
+            notes.note_used(DISK, slots * u64::from(CHUNK_PART_BYTES));
             notes.taken(Holder::Disk(DISK))
         };
-        assert_eq!(taken_after(1000, start), 50, "the report may lack them");
-        assert_eq!(taken_after(1070, start + REPORT_DELAY), 50);
-        assert_eq!(taken_after(1010, start + REPORT_DELAY), 10);
+        assert_eq!([1000, 1000].map(&mut taken_after), [50, 50], "it may be late");
+        assert_eq!([1050, 1010, 900].map(taken_after), [50, 10, 0]);
+    }
+
+    #[test]
+    fn an_old_report_slows_no_guest() {
+        let start = Instant::now();
+        let fills = ReportedFills::new([(DISK, Fill::default())].into(), start);
+        assert!(fills.current(|| start).is_some());
+        assert!(fills.current(|| start + FILLS_HOLD).is_none());
     }
 
     #[test]
