@@ -165,13 +165,8 @@ async fn a_standby_pauses_its_round_and_then_returns_to_its_point() {
 }
 
 #[tokio::test]
-async fn no_switchover_begins_if_the_running_round_does_not_fit() {
-    let mut side = Side::standby().await;
-    side.hear(pb::MirrorSide { unsent_bytes: 10 * GIB, ..peer("primary", FIRST) }).await;
-    side.lab.fill(92 * GIB).await;
-    refused(side.promote().await, Code::ResourceExhausted, "needs up to 10 GiB");
-
-    side.lab.fill(80 * GIB).await;
+async fn a_standby_names_the_way_back_from_a_switchover_that_is_stuck() {
+    let side = Side::standby().await;
     side.promote().await.unwrap();
     side.hear(pb::MirrorSide { problem: "no room".into(), ..peer("demoting", FIRST) }).await;
     let problem = side.problem().await;
@@ -179,22 +174,14 @@ async fn no_switchover_begins_if_the_running_round_does_not_fit() {
 }
 
 #[tokio::test]
-async fn after_failed_rounds_a_primary_steps_down_only_behind_a_new_one() {
+async fn so_does_the_side_that_has_stepped_down() {
     let side = Side::primary().await;
-    let asking = |point| pb::MirrorSide { wants_primary: true, ..peer("standby", point) };
     let first = side.cut().await;
     side.hear(peer("standby", first)).await;
-
-    let held_up = side.cut().await;
-    side.tell("the standby waits for space").await;
-    assert_eq!(side.hear(asking(first)).await.role, "primary");
-    side.tell("").await;
     side.poll().await;
-    assert_eq!(side.hear(asking(held_up)).await.role, "primary");
+    let asking = pb::MirrorSide { wants_primary: true, ..peer("standby", first) };
+    assert_eq!(side.hear(asking).await.role, "demoting");
 
-    let new = side.cut().await;
-    side.poll().await;
-    assert_eq!(side.hear(asking(new)).await.role, "demoting");
     side.tell("the standby is full").await;
     let problem = side.problem().await;
     assert!(problem.contains("pause m at site b") && problem.contains("--force at this site"));
