@@ -23,6 +23,8 @@ const FREEING_PAUSE: Duration = Duration::from_secs(1);
 const FREEING_EVERY: Duration = Duration::from_secs(10);
 /// How often slots are freed that writes and discards have left. These may never end.
 const LEFT_EVERY: Duration = Duration::from_secs(30);
+/// How often a copyset looks whether a nearly full disk needs those slots earlier.
+const SPACE_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often a merge is tried again whose slot is in use. The log names a slot for about as long.
 const MERGE_RETRY: Duration = Duration::from_secs(2);
 /// How long merges wait that the next deletion would make needless. It is more than
@@ -74,7 +76,7 @@ impl Freeing {
     async fn make_checkpoints(&self) {
         let mut not_before = Instant::now();
         loop {
-            let is_asked = timeout(LEFT_EVERY, self.shared.freed.notified()).await.is_ok();
+            let is_asked = timeout(LEFT_EVERY, self.until_space_is_wanted()).await.is_ok();
             if !is_asked && !self.is_checkpoint_due() {
                 continue;
             }
@@ -134,6 +136,16 @@ impl Freeing {
         }
     }
 
+    /// Ends after a deletion, or once guests are about to need what discards and writes have left.
+    async fn until_space_is_wanted(&self) {
+        let Shared { store, freed, .. } = &*self.shared;
+        while timeout(SPACE_LOOK_EVERY, freed.notified()).await.is_err() {
+            if store.ending() > 0 && store.disk().slabs.needs_ending_slots() {
+                return;
+            }
+        }
+    }
+
     /// Ends after a checkpoint, or once writes to a full disk may be waiting for merges.
     async fn until_merges_are_due(&self) {
         let Shared { store, checkpointed, .. } = &*self.shared;
@@ -152,8 +164,8 @@ impl Freeing {
         self.shared.begun.load(Ordering::Acquire)
     }
 
-    /// Waits until `at` and for other copysets, unless the disk is full. Until the checkpoint,
-    /// writes still take new slots for what the dropped maps shared.
+    /// Waits until `at` and for other copysets, unless the disk needs the slots. Until the
+    /// checkpoint, writes still take new slots for what the dropped maps shared.
     async fn wait_for_turn(&self, at: Instant) -> Option<MutexGuard<'_, ()>> {
         let mut guard = std::pin::pin!(async {
             tokio::time::sleep_until(at).await;
@@ -161,7 +173,8 @@ impl Freeing {
         });
         loop {
             let guard = timeout(FULL_LOOK_EVERY, &mut guard).await.ok();
-            if guard.is_some() || self.shared.store.disk().slabs.full() {
+            let slabs = &self.shared.store.disk().slabs;
+            if guard.is_some() || slabs.full() || slabs.needs_ending_slots() {
                 return guard;
             }
         }

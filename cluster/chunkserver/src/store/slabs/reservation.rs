@@ -119,6 +119,14 @@ impl Slabs {
         self.full() && (has_enough_soon || self.unmerged.load(Ordering::Relaxed) > 0)
     }
 
+    /// Whether guests are about to need the slots that checkpoints would free. On a disk that stays
+    /// nearly full, a few such slots are not worth a checkpoint.
+    pub fn needs_ending_slots(&self) -> bool {
+        let ending = self.ending.load(Ordering::Relaxed) * SLOT_BYTES;
+        let fill = self.fill_with(0);
+        ending > 0 && fill.is_nearly_full() && ending >= fill.room()
+    }
+
     /// Whether there are fewer free slots than there should always be.
     pub fn is_scarce(&self) -> bool {
         self.lock().space.free() < self.spare
