@@ -46,9 +46,9 @@ mod tests {
     use std::thread::{self, ThreadId};
     use tokio::sync::mpsc;
 
-    struct Witness(mpsc::UnboundedSender<ThreadId>);
+    struct DropProbe(mpsc::UnboundedSender<ThreadId>);
 
-    impl Drop for Witness {
+    impl Drop for DropProbe {
         fn drop(&mut self) {
             self.0.send(thread::current().id()).expect("the test waits");
         }
@@ -58,7 +58,7 @@ mod tests {
     async fn more_than_a_step_is_dropped_on_another_thread() {
         let (sender, mut threads) = mpsc::unbounded_channel();
         for (count, is_here) in [(STEP_MAPS, true), (STEP_MAPS + 1, false)] {
-            drop_many(Witness(sender.clone()), count);
+            drop_many(DropProbe(sender.clone()), count);
             assert_eq!(threads.recv().await == Some(thread::current().id()), is_here);
         }
     }
