@@ -18,6 +18,8 @@ use tokio::time::sleep;
 const SIZE_PERCENT_MAX: u64 = 110;
 /// A disk counts as down after 5 s.
 const AWAY_MAX: Duration = Duration::from_secs(8);
+/// Without a checkpoint of its data, a disk would return nearly empty, and any transfer would fit.
+const CHECKPOINT_TIME: Duration = Duration::from_secs(3);
 /// A guest takes so many new slots while a disk catches up, with this pause.
 const NEW_SLOTS: u64 = 8;
 const PAUSE: Duration = Duration::from_millis(500);
@@ -34,6 +36,7 @@ const MAINTENANCE_SECONDS: u32 = 600;
 /// A disk is away while all data is overwritten. Its old data and the new do not both fit.
 pub(super) async fn let_return(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
     let filler = space.fill_to(space.plan.percent_at_return).await;
+    sleep(CHECKPOINT_TIME).await;
     let outage = servers.stop_victim().await;
     begin_faults();
 
