@@ -56,7 +56,7 @@ fn an_idle_copyset_frees_what_was_discarded() {
 
 #[test]
 fn pools_quotas_and_the_trash_hold_under_faults() {
-    reach_with([235, 245, 315, 195], &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
+    reach_with([245, 235, 315, 195], &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
 }
 
 /// `replaced-map-is-compared`
@@ -167,7 +167,7 @@ fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly(
 /// Nor has this one.
 #[test]
 fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
-    let seeds = [4_294_967_297, 4_294_967_300].into_iter().chain(4_294_967_301..4_294_967_310);
+    let seeds = [4_294_967_304, 4_294_967_297].into_iter().chain(4_294_967_300..4_294_967_310);
     reach_with(seeds, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
@@ -189,7 +189,7 @@ fn an_intruder_reaches_nothing_also_after_a_restore() {
 /// These seeds have found no bug.
 #[test]
 fn a_mirror_keeps_its_point_through_a_split_brain() {
-    reach_with(17_179_869_185..17_179_869_189, &["check.point", "check.split_snapshot"]);
+    reach_with(17_179_869_187..17_179_869_192, &["check.point", "check.split_snapshot"]);
 }
 
 /// A seed modulo 16 selects the scenario. A test above has a seed of the restore.
@@ -209,7 +209,7 @@ mod small_disks {
 
     #[test]
     fn a_disk_that_returns_catches_up_and_no_guest_is_refused() {
-        reach_in(0, &["scenario.ReturningDisk", "path.replica_transfer", "check.caught_up"]);
+        reach_in(0, &["scenario.ReturningDisk", "path.transfer_wait", "check.caught_up"]);
     }
 
     #[test]
