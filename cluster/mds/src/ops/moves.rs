@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 /// Longest wait of a switch for a snapshot that is being made. The guest waits meanwhile.
 const CUT_LIMIT: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// For so long a gateway may report that it has wiped a copy that must give way, but for no longer
-/// than a lease.
+/// How long a gateway has to report that it has wiped a copy that must give way. If the lease is
+/// shorter, the lease is the limit.
 const GIVE_WAY_LIMIT: Duration = Duration::from_secs(10);
 /// What a refusal for space names.
 const WHAT: &str = "the move";

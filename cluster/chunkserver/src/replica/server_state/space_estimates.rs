@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long a full disk may take to free slots, and this server to hear of that: a checkpoint,
 /// merges, and two heartbeats.
 const FREEING_TIME: Duration = Duration::from_secs(5);
-/// If slots are freed for so long and the disk stays full, guests wait no longer.
+/// Longest wait of guests for a disk that keeps freeing slots but stays full.
 const FREEING_MAX: Duration = Duration::from_secs(60);
 /// Slots that were admitted show in the reports within this time: two heartbeats, and some slack.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
