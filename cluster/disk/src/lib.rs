@@ -6,9 +6,10 @@
 //! Modules in the order in which a request passes them: `queue` → `request` → `uring_engine`, or
 //! `thread_pool_engine` where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has
 //! the memory that direct IO needs, `direct_file` opens files for it. `service_time` measures the
-//! disk, and `hang_probe` gives it something to measure.
+//! disk, and `hang_probe` gives it something to measure. `checksum` protects what is stored.
 
 mod aligned_buffer;
+mod checksum;
 mod direct_file;
 mod hang_probe;
 mod io_thread;
@@ -20,6 +21,7 @@ mod thread_pool_engine;
 mod uring_engine;
 
 pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
+pub use checksum::crc32c;
 pub use direct_file::{open_direct, wait_for_writes};
 pub use hang_probe::Probe;
 pub use io_thread::{Engine, IoThread};

@@ -13,16 +13,13 @@ use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::ops::Range;
 use std::sync::LazyLock;
 
+pub use spline_disk::crc32c;
+
 /// Checksums of neighbouring blocks. Those of one part need no allocation.
 pub type Sums = SmallVec<[u32; 16]>;
 
 /// A block of zeros.
 pub static ZERO_BLOCK: [u8; CHUNK_BLOCK_BYTES as usize] = [0; CHUNK_BLOCK_BYTES as usize];
-
-/// CRC-32/ISCSI, also called crc32c.
-pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(bytes)
-}
 
 /// Returns the checksum of a chunk's block: the crc32c of its 4096 bytes XOR that of its address.
 /// So a checksum that lies in a wrong place does not match. Nor do wrong bytes, unless they have

@@ -1,0 +1,8 @@
+//! The checksum of all that is stored.
+
+/// CRC-32/ISCSI, also called crc32c. It is not inlined, so that crates that are not optimised get
+/// it from this one, which always is.
+#[inline(never)]
+pub fn crc32c(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
+}
