@@ -1,7 +1,7 @@
 //! Receives a whole state from `network::snapshot`, and installs it.
 //!
 //! Called by `receiver`. The user's sink says which items it still needs. `bounded`: a replica has
-//! one transfer, which is given up if its sender falls silent.
+//! one transfer, which is given up if its sender falls silent or leads no more.
 
 use std::io;
 use std::time::Duration;
@@ -71,15 +71,16 @@ fn refusal(error: &io::Error) -> Reply {
 }
 
 impl Inbound {
-    /// Gives up a transfer whose sender is silent, because the memory, files and disk space that it
-    /// holds are needed elsewhere. The next transfer may still use what was received. Does not
-    /// wait.
-    pub(crate) fn drop_silent(&self) {
+    /// Gives up a transfer whose sender is silent, or whose term is over by the replica's `known`
+    /// vote, because the memory, files and disk space that it holds are needed elsewhere. The next
+    /// transfer may still use what was received. Does not wait.
+    pub(crate) fn drop_abandoned(&self, known: Vote) {
         if let Ok(mut front) = self.front.try_lock() {
             front.take_if(|front| front.heard.elapsed() > SILENCE_LIMIT);
         }
         // If it is locked, the transfer is in use.
         let Ok(mut current) = self.current.try_lock() else { return };
+        current.take_if(|transfer| known > transfer.vote);
         if let Some(gone) = current.take_if(|transfer| transfer.heard.elapsed() > SILENCE_LIMIT) {
             tracing::warn!(
                 session = gone.session,
@@ -227,9 +228,12 @@ mod tests {
         }
     }
 
+    fn vote(term: u64) -> Vote {
+        Vote { leader_id: LeaderId { term, node_id: 1 }, committed: true }
+    }
+
     fn transfer(session: u64) -> Transfer {
-        let vote = Vote { leader_id: LeaderId { term: 1, node_id: 1 }, committed: true };
-        let sink = Box::new(NullSink { fails: false });
+        let (vote, sink) = (vote(1), Box::new(NullSink { fails: false }));
         Transfer { session, vote, meta: SnapshotMeta::default(), sink, heard: Instant::now() }
     }
 
@@ -248,15 +252,23 @@ mod tests {
         let inbound = Inbound::default();
         *inbound.free().await.expect("nothing is there yet") = Some(transfer(1));
         tokio::time::advance(SILENCE_LIMIT).await;
-        inbound.drop_silent();
+        inbound.drop_abandoned(vote(1));
         let written = inbound.item(1, 0, Bytes::new()).await;
         assert_eq!(written, Reply::ItemWritten, "its time is not over");
         tokio::time::advance(SILENCE_LIMIT).await;
-        inbound.drop_silent();
+        inbound.drop_abandoned(vote(1));
         assert!(inbound.current.lock().await.is_some(), "the item was heard");
         tokio::time::advance(Duration::from_millis(1)).await;
-        inbound.drop_silent();
+        inbound.drop_abandoned(vote(1));
         assert!(inbound.current.lock().await.is_none());
+        assert_eq!(inbound.item(1, 0, Bytes::new()).await, Reply::Refused(REPLACED.to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_transfer_of_a_former_leader_is_given_up() {
+        let inbound = Inbound::default();
+        *inbound.free().await.expect("nothing is there yet") = Some(transfer(1));
+        inbound.drop_abandoned(vote(2));
         assert_eq!(inbound.item(1, 0, Bytes::new()).await, Reply::Refused(REPLACED.to_owned()));
     }
 

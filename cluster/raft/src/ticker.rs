@@ -125,7 +125,10 @@ impl Clock {
             members.iter().for_each(|member| note_needed_receivers(host, member));
         }
         if now >= self.next_checkpoint {
-            members.iter().for_each(|member| member.inbound.drop_silent());
+            for member in &members {
+                let known = member.raft.borrow_watched().vote;
+                member.inbound.drop_abandoned(known);
+            }
             let is_pressed =
                 start_checkpoints(&host.wal, host.checkpoint_log_bytes, &members, &self.permits);
             self.next_checkpoint = now + if is_pressed { PRESSED_EVERY } else { CHECKPOINT_EVERY };
