@@ -356,6 +356,9 @@ impl StateMachine for CopysetMachine {
                 // While the lock is held, a piece is arriving. The next batch will do.
                 if let Ok(mut incoming) = self.shared.incoming.try_lock() {
                     incoming.overtaken_at(*last, &self.shared.store, &self.shared.dir).await?;
+                    if !incoming.is_empty() {
+                        self.shared.account.note_applying();
+                    }
                 }
                 self.shared.begun.store(last.index, Ordering::Release);
             }

@@ -134,6 +134,8 @@ pub(crate) struct Orders {
     pub reclaims: Vec<(CopysetId, VolumeId)>,
     /// Chunkservers that have no room for another chunk.
     pub full: HashSet<ChunkserverId>,
+    /// Chunkservers that are about to give up stale data, and then have room.
+    pub freeing: HashSet<ChunkserverId>,
     /// Tenants that store all that they may.
     pub full_tenants: HashSet<TenantId>,
     /// Chunkservers on which work in the background must pause.

@@ -35,6 +35,8 @@ use tokio_util::task::TaskTracker;
 /// A removed replica is deleted once it has heard from no leader for this long. A leader that still
 /// talks to it relies on it.
 const UNHEARD_FOR: Duration = Duration::from_secs(10);
+/// The same on a full disk, whose guests wait for the space.
+const FULL_UNHEARD_FOR: Duration = Duration::from_secs(2);
 /// How often the revision of the metadata is saved if nothing else has changed.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// Copysets of which checkpoints are made at once on a full disk.
@@ -172,6 +174,7 @@ impl OrderExecutor {
     /// Executes or starts the orders of one answer, which stems from the metadata at `seen`.
     pub(super) async fn execute(&mut self, orders: Orders, seen: Revision) {
         self.server.full.store(Arc::new(orders.full));
+        self.server.note_stale_data(&orders.freeing);
         self.server.full_tenants.store(Arc::new(orders.full_tenants));
         self.server.nearly_full.store(Arc::new(orders.nearly_full));
         self.server.nearly_full_tenants.store(Arc::new(orders.nearly_full_tenants));
@@ -400,6 +403,8 @@ impl OrderExecutor {
     /// the metadata server may not know it.
     fn remove(&mut self, removed: &[(CopysetId, ReplicaId)]) {
         let now = Instant::now();
+        let patience =
+            if self.copysets.disk().slabs.full() { FULL_UNHEARD_FOR } else { UNHEARD_FOR };
         self.removed.retain(|id, _| removed.iter().any(|(removed, _)| removed == id));
         for (id, replica) in removed.iter().copied() {
             let Some(copyset) = self.copysets.get(id) else { continue };
@@ -409,7 +414,7 @@ impl OrderExecutor {
             }
 
             let unheard_since = *self.removed.entry(id).or_insert(now);
-            if now.duration_since(unheard_since) < UNHEARD_FOR
+            if now.duration_since(unheard_since) < patience
                 || !self.running.begin(id, Work::Removal)
             {
                 continue;

@@ -71,6 +71,11 @@ impl ServerState {
         }
     }
 
+    /// Takes the disks that are about to give up stale data, as the metadata server says.
+    pub fn note_stale_data(&self, disks: &HashSet<ChunkserverId>) {
+        self.space.lock().note_stale_data(disks);
+    }
+
     /// Takes the fills that the metadata server has told, after [`Self::full`] of the same answer.
     pub fn note_fills(&self, fills: HashMap<ChunkserverId, Fill>) {
         let full = self.full.load();

@@ -122,6 +122,21 @@ fn guests_wait_for_a_full_member_while_a_deletion_is_freed() {
 }
 
 #[test]
+fn guests_wait_for_a_full_member_that_gives_up_stale_data() {
+    with_a_server(async |server, copyset| {
+        let members = Arc::new(HashSet::from([ChunkserverId::new(1)]));
+        let new = zeroes(1, PART, BLOCK);
+        server.state.full.store(Arc::clone(&members));
+        assert_eq!(send(copyset, Guest, new).await, NO_SPACE);
+
+        server.state.note_stale_data(&members);
+        let later = Err(Fault::Unavailable(Unavailable::Overloaded));
+        assert_eq!(send(copyset, Guest, new).await, later);
+        assert_eq!(send(copyset, Background, new).await, NO_SPACE);
+    });
+}
+
+#[test]
 fn guests_take_only_a_share_of_a_fuller_member_before_its_next_report() {
     with_a_server(async |server, copyset| {
         let fill = Fill { used: 0, limit: PART.into() };

@@ -407,6 +407,7 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
             })
             .collect(),
         full_chunkservers: raw(&orders.full),
+        freeing_chunkservers: raw(&orders.freeing),
         full_tenants: orders.full_tenants.iter().map(|it| it.get().into()).collect(),
         nearly_full_chunkservers: raw(&orders.nearly_full),
         nearly_full_tenants: orders.nearly_full_tenants.iter().map(|it| it.get().into()).collect(),

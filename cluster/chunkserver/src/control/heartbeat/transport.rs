@@ -411,6 +411,7 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
         eras: reply.era_orders.into_iter().filter_map(era_order_of).collect(),
         full: reply.full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         full_tenants: reply.full_tenants.into_iter().map(|it| TenantId::new(it as u16)).collect(),
+        freeing: reply.freeing_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         nearly_full: reply.nearly_full_chunkservers.into_iter().map(ChunkserverId::new).collect(),
         nearly_full_tenants: (reply.nearly_full_tenants.into_iter())
             .map(|it| TenantId::new(it as u16))

@@ -179,6 +179,7 @@ impl Copyset {
             Err(error) => {
                 self.note_own_freeing();
                 Err(match fault_of_store(error) {
+                    Fault::NoSpace if self.waits_for_own_disk(priority) => self.as_leader(LATER),
                     Fault::NoSpace => self.refusal_for_space(priority, NoSpaceCause::Disk),
                     fault => fault,
                 })
@@ -317,14 +318,16 @@ impl Copyset {
         // While this disk is full too, its slabs bound the reserve. Otherwise it is larger than a
         // member's, which is taken to keep as much as this one.
         let reserve = if slabs.full() { u64::MAX } else { slabs.reserve_slots(priority) };
-        let (notes, now) = (self.server.space.lock(), Instant::now());
+        let (mut notes, now) = (self.server.space.lock(), Instant::now());
+        let is_freeing = (full.iter())
+            .all(|disk| notes.is_freeing(*disk, now) || notes.wait_for_stale_data(*disk, now));
         let is_used = |disk: &ChunkserverId| {
             *disk != chunkserver_of(self.group.node())
                 && notes.taken(Holder::Disk(*disk)) + lasting > reserve
         };
         Facts {
             members: if full.iter().any(is_used) { Fullness::ReserveUsed } else { Fullness::Full },
-            is_freeing: full.iter().all(|disk| notes.is_freeing(*disk, now)),
+            is_freeing,
             ..facts
         }
     }
@@ -352,6 +355,13 @@ impl Copyset {
         if self.shared.store.disk().slabs.is_full_for_now() {
             self.note_freeing();
         }
+    }
+
+    /// Whether a change waits for this disk, which is full before any report says so.
+    fn waits_for_own_disk(&self, priority: SpacePriority) -> bool {
+        let own = chunkserver_of(self.group.node());
+        priority != SpacePriority::Background
+            && self.server.space.lock().wait_for_stale_data(own, Instant::now())
     }
 
     fn note_freeing(&self) {

@@ -6,7 +6,7 @@
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::space::Fill;
 use spline_types::{ChunkserverId, TenantId};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// How long a full disk may take to free slots, and this server to hear of that: a checkpoint,
@@ -71,6 +71,8 @@ pub(crate) struct SpaceEstimates {
     /// The oldest first.
     recent: HashMap<ChunkserverId, VecDeque<Admitted>>,
     freeing: HashMap<ChunkserverId, Freeing>,
+    /// The disks that are about to give up stale data, and since when changes wait for that.
+    stale: HashMap<ChunkserverId, Option<Instant>>,
 }
 
 impl SpaceEstimates {
@@ -120,6 +122,20 @@ impl SpaceEstimates {
         self.freeing.entry(disk).or_insert(Freeing { first: now, last: now }).last = now;
     }
 
+    /// Takes the disks that are about to give up stale data.
+    pub(crate) fn note_stale_data(&mut self, disks: &HashSet<ChunkserverId>) {
+        self.stale.retain(|disk, _| disks.contains(disk));
+        for disk in disks {
+            self.stale.entry(*disk).or_default();
+        }
+    }
+
+    /// Whether a change should wait until a full disk has given up stale data. All changes together
+    /// wait at most [`FREEING_MAX`] for the same data.
+    pub(crate) fn wait_for_stale_data(&mut self, disk: ChunkserverId, now: Instant) -> bool {
+        self.stale.get_mut(&disk).is_some_and(|since| now < *since.get_or_insert(now) + FREEING_MAX)
+    }
+
     /// Whether guests should wait for a full disk.
     pub(crate) fn is_freeing(&self, disk: ChunkserverId, now: Instant) -> bool {
         self.freeing.get(&disk).is_some_and(|it| {
@@ -150,6 +166,21 @@ mod tests {
         let later = start + FREEING_MAX + FREEING_TIME;
         notes.note_freeing(DISK, later);
         assert!(notes.is_freeing(DISK, later));
+    }
+
+    #[test]
+    fn stale_data_that_stays_is_waited_for_only_once() {
+        let (mut notes, start) = (SpaceEstimates::default(), Instant::now());
+        notes.note_stale_data(&[DISK].into());
+        assert!(notes.wait_for_stale_data(DISK, start) && !notes.wait_for_stale_data(OTHER, start));
+
+        let later = start + 2 * FREEING_MAX;
+        notes.note_stale_data(&[DISK].into());
+        assert!(!notes.wait_for_stale_data(DISK, later));
+
+        notes.note_stale_data(&[].into());
+        notes.note_stale_data(&[DISK].into());
+        assert!(notes.wait_for_stale_data(DISK, later));
     }
 
     #[test]

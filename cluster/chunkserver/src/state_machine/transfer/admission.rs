@@ -66,6 +66,11 @@ impl Account {
         self.queue().space(self.number, Instant::now())
     }
 
+    /// Notes that the replica applies log entries while it holds data of a transfer.
+    pub(crate) fn note_applying(&self) {
+        self.queue().note_applying(self.number);
+    }
+
     /// Gives up the replica's room, or its place in the queue.
     pub(crate) fn clear(&self) {
         self.queue().remove(self.number);

@@ -19,6 +19,8 @@ const ASK_LIMIT: Duration = Duration::from_secs(30);
 const MANIFEST_LIMIT: Duration = Duration::from_secs(600);
 /// Time for checkpoints and merges to free slots, before a need is reported as too large.
 const FREEING_WAIT: Duration = Duration::from_secs(15);
+/// The same on a full disk. It frees slots without a pause, and its guests wait meanwhile.
+const FULL_FREEING_WAIT: Duration = Duration::from_secs(5);
 /// Time for the scheduler to replace a replica whose transfer is too large. The transfer may then
 /// use all room of the guests. A replica that its quorum needs can not be replaced, and waits only
 /// for [`FREEING_WAIT`].
@@ -104,9 +106,15 @@ struct Wait {
     recount_at: Instant,
     /// Since when it would not fit even alone.
     too_large_since: Option<Instant>,
+    /// Whether guests had no room left when its sender last asked.
+    is_disk_full: bool,
 }
 
 impl Wait {
+    fn never_fits(self, now: Instant) -> bool {
+        self.is_too_large_for(if self.is_disk_full { FULL_FREEING_WAIT } else { FREEING_WAIT }, now)
+    }
+
     fn is_too_large_for(self, time: Duration, now: Instant) -> bool {
         self.too_large_since.is_some_and(|since| since + time <= now)
     }
@@ -142,6 +150,7 @@ impl TransferQueue {
 
         let is_too_large = !self.fits_alone(claim.need, self.settled(replica, fill));
         wait.too_large_since = is_too_large.then(|| wait.too_large_since.unwrap_or(now));
+        wait.is_disk_full = fill.room() == 0;
         claim.stage = Stage::Waiting(wait);
         let is_called =
             self.may_run(replica, claim, fill, now) || (is_too_large && wait.recount_at <= now);
@@ -197,6 +206,14 @@ impl TransferQueue {
             self.claims.get_mut(&replica)
         {
             (*is_complete, need.missing) = (true, 0);
+        }
+    }
+
+    /// Notes that the replica applies log entries, as it does if a new leader still has them. What
+    /// they write lies beside the transfer's data, even if the replica was empty at first.
+    pub(super) fn note_applying(&mut self, replica: u64) {
+        if let Some(claim) = self.claims.get_mut(&replica) {
+            claim.need.replaced = claim.need.replaced.max(1);
         }
     }
 
@@ -262,11 +279,9 @@ impl TransferQueue {
         };
         match stage {
             Stage::Waiting(wait) if wait.expires <= now => TransferSpace::default(),
-            Stage::Waiting(wait) => TransferSpace {
-                held: 0,
-                awaited: need.missing,
-                never_fits: wait.is_too_large_for(FREEING_WAIT, now),
-            },
+            Stage::Waiting(wait) => {
+                TransferSpace { held: 0, awaited: need.missing, never_fits: wait.never_fits(now) }
+            }
             _ => TransferSpace { held: need.held, ..TransferSpace::default() },
         }
     }
@@ -287,7 +302,7 @@ impl TransferQueue {
         let too_large_since =
             if let Stage::Waiting(wait) = claim.stage { wait.too_large_since } else { None };
         let (expires, recount_at) = (now + ASK_LIMIT, now + recount_after);
-        let wait = Wait { asked: now, expires, recount_at, too_large_since };
+        let wait = Wait { asked: now, expires, recount_at, too_large_since, is_disk_full: false };
         let (need, stage) = (claim.need.emptied(), Stage::Waiting(wait));
         self.claims.insert(replica, Claim { need, stage, is_last_resort: false, ..claim });
     }
@@ -402,6 +417,28 @@ mod tests {
     fn request(missing: u64, replaced: u64) -> Request {
         let need = Need { missing, held: 0, replaced };
         Request { transfer: 1, need, is_complete: false, took: Duration::ZERO }
+    }
+
+    #[test]
+    fn a_transfer_to_an_empty_replica_gives_way_once_the_log_fills_that() {
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(queue.admit(1, request(600, 0), fill(0), now));
+        assert!(queue.take(1, 500, fill(0)));
+        assert!(!queue.must_give_way(1, fill(990), now), "its data is all that the replica has");
+
+        queue.note_applying(1);
+        assert!(!queue.must_give_way(1, fill(900), now));
+        assert!(queue.must_give_way(1, fill(990), now));
+    }
+
+    #[test]
+    fn a_need_is_reported_as_too_large_earlier_on_a_full_disk() {
+        for (used, never_fits) in [(990, false), (1000, true)] {
+            let (mut queue, now) = (TransferQueue::default(), Instant::now());
+            assert!(!queue.admit(1, request(300, 300), fill(used), now));
+            assert!(queue.ask(1, fill(used), now).is_some());
+            assert_eq!(queue.space(1, now + FULL_FREEING_WAIT).never_fits, never_fits);
+        }
     }
 
     #[test]

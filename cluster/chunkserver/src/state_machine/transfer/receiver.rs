@@ -192,7 +192,7 @@ impl IncomingChunks {
     }
 
     /// Whether no chunk is here.
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
 

@@ -90,6 +90,8 @@ pub(crate) struct Orders {
     pub reclaims: Vec<(CopysetId, VolumeId)>,
     /// Chunkservers without room for another chunk.
     pub full: Vec<ChunkserverId>,
+    /// Chunkservers that are about to give up stale data, and then have room.
+    pub freeing: Vec<ChunkserverId>,
     /// Tenants that store all that they may.
     pub full_tenants: Vec<TenantId>,
     /// Chunkservers on which work in the background must pause.
@@ -210,6 +212,23 @@ pub(crate) fn orders(
         assignments: unless_known(&mut orders.assignments, has.assignments),
     };
     orders
+}
+
+/// Whether a disk holds data that it is about to give up, and has room without that: of replicas
+/// that its `orders` remove, of those that await a transfer, or of the transfers.
+pub(crate) fn is_freeing(
+    state: &MetaState,
+    topology: &Topology,
+    id: ChunkserverId,
+    orders: &Orders,
+    now: Instant,
+) -> bool {
+    let Some(fill) = topology.fill(id, now) else { return false };
+    let has_stale_data = !orders.removed.is_empty()
+        || (topology.held(id))
+            .any(|(copyset, held)| held.transfer.held > 0 || topology.awaits_snapshot(copyset, id));
+    let present = state.copysets_of(id).map(|(copyset, _)| topology.bytes_of(copyset));
+    has_stale_data && present.fold(0, u64::saturating_add) < fill.limit.min(fill.used)
 }
 
 /// What a leader must do now for a change. A chunkserver holds only one replica of a copyset, so if

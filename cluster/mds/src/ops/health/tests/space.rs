@@ -1,7 +1,7 @@
 //! The status of disks that have no room, and the orders that make some.
 
 use super::*;
-use crate::ops::chunkservers::heartbeat_reply::next_step;
+use crate::ops::chunkservers::heartbeat_reply::{Orders, is_freeing, next_step};
 use spline_metadata::command::LeaderReport;
 use spline_metadata::record::Reason;
 use spline_types::space::TransferSpace;
@@ -82,6 +82,23 @@ fn a_member_without_room_stops_no_guest_and_gets_no_promise_unless_its_data_fits
     lab.says(now, "they have no room to be rebuilt, so free 10 MiB or add a disk");
     lab.says(now, "chunkserver 3 has no room to catch up in 1 copysets, 10 MiB must be freed");
     assert!(Survey::of(&lab.scene(now)).left.is_empty());
+}
+
+#[test]
+fn guests_wait_only_for_a_disk_that_has_room_without_its_stale_data() {
+    let mut lab = lab();
+    let now = lab.start;
+    let frees = |lab: &Lab, number| {
+        is_freeing(&lab.state, &lab.topology, id(number), &Orders::default(), now)
+    };
+
+    hear_stale(&mut lab, disk(3, 100), now);
+    assert!(frees(&lab, 3));
+    lab.hear(2, disk(2, 100), now);
+    assert!(!frees(&lab, 2), "it has caught up");
+
+    hear_stale(&mut lab, Heartbeat { capacity: 66 * MIB, ..disk(3, 100) }, now);
+    assert!(!frees(&lab, 3), "the present data does not fit");
 }
 
 #[test]
