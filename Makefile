@@ -35,6 +35,8 @@ endif
 export SPLINE_COMMIT
 # Most tests wait for processes and timeouts, so more of them run than there are processors.
 JOBS ?= $(shell echo $$((2 * $$(nproc))))
+# For make test, make quick and make test-release, which have the most such tests.
+MORE_JOBS = $$(($(JOBS) * 3 / 2))
 # Runs only the tests whose names contain this text.
 TESTS ?=
 # The CSI driver is built apart. Its client of Kubernetes turns on the feature `log` of tracing, with which every message in every
@@ -48,7 +50,7 @@ FIRST_PROGRAMS = smoke nbd vhost link file_messages cluster wal store three_chun
 # It leaves out the modules with these names: they need root, time, other programs, or what a container may refuse.
 LATER_MODULES = (^|::)(system|soak|openssl|landlock_layer)::
 FIRST_PACKAGES = $(ALL) $(LATER_PACKAGES:%=--exclude %)
-RUN_TESTS = CARGO="$(CARGO)" JOBS=$(JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
+RUN_TESTS = CARGO="$(CARGO)" JOBS=$(MORE_JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
 # The same tests as a filter of nextest, so that make test-all runs each test once.
 FIRST_TESTS = ((kind(lib) $(foreach name,$(LATER_PACKAGES),- package(=$(name)))) \
 	$(foreach name,$(FIRST_PROGRAMS),| binary(=$(name)))) - test(/$(LATER_MODULES)/)
@@ -209,7 +211,7 @@ tests-system:
 	$(NEXTEST) --tests --profile system --test-threads $(JOBS) $(TESTS)
 
 tests-release:
-	SPLINE_BIN_DIR="$(abspath $(TARGET)/release)" $(NEXTEST) --tests --profile release --test-threads $$(($(JOBS) * 3 / 2)) \
+	SPLINE_BIN_DIR="$(abspath $(TARGET)/release)" $(NEXTEST) --tests --profile release --test-threads $(MORE_JOBS) \
 		--no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
