@@ -3,6 +3,7 @@
 use super::Progress;
 use crate::cluster::Cluster;
 use crate::trace;
+use spline_admin::Error;
 use spline_admin::MdsClient;
 use spline_types::VolumeName;
 use std::cell::Cell;
@@ -85,4 +86,9 @@ impl Calls {
     pub(super) fn new_name(&self, prefix: &str) -> VolumeName {
         self.unique(prefix).parse().expect("a valid name")
     }
+}
+
+/// Whether a call was refused for lack of space.
+pub(super) fn is_for_space(error: &Error) -> bool {
+    matches!(error, Error::Refused { code, .. } if format!("{code:?}") == "ResourceExhausted")
 }

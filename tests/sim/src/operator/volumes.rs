@@ -2,7 +2,7 @@
 
 mod local_reads;
 
-use super::calls::Calls;
+use super::calls::{Calls, is_for_space};
 use super::tenants;
 use crate::cluster::{Node, Role};
 use crate::guest::{Guest, Order};
@@ -292,7 +292,13 @@ impl Volumes {
     /// Begins a flatten, and does not wait for its end.
     pub(super) async fn flatten(&self) -> bool {
         let Some(volume) = any(self.all()) else { return false };
-        let flatten = async || self.calls.mds.flatten(&volume.name).await;
+        let flatten = async || match self.calls.mds.flatten(&volume.name).await {
+            // As the refusal advises: a new metadata leader does not know how little a backup holds.
+            Err(error) if is_for_space(&error) => {
+                self.calls.mds.flatten_with(&volume.name, true).await
+            }
+            begun => begun,
+        };
         self.calls.persist(&format!("flatten {}", volume.name), flatten).await.is_some()
     }
 }

@@ -3,12 +3,11 @@
 use super::Space;
 use crate::coverage;
 use crate::operator::backups;
-use crate::operator::calls::Calls;
+use crate::operator::calls::{Calls, is_for_space};
 use crate::operator::shared_files::{create_clone, cut};
 use crate::ownership::share;
 use crate::plan::{Scenario, chance, one_of};
 use anyhow::ensure;
-use spline_admin::Error;
 use spline_admin::volumes::Attributes;
 use spline_types::VolumeName;
 use std::time::Duration;
@@ -37,10 +36,6 @@ pub(super) async fn wait_until_flat(calls: &Calls, name: &VolumeName) {
         Ok(())
     };
     calls.persist(&format!("see {name} without layers"), is_flat).await;
-}
-
-pub(super) fn is_for_space(error: &Error) -> bool {
-    matches!(error, Error::Refused { code, .. } if format!("{code:?}") == "ResourceExhausted")
 }
 
 pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {

@@ -4,8 +4,8 @@
 mod guest;
 
 use super::Space;
-use super::copies::is_for_space;
 use crate::operator::calls::Calls;
+use crate::operator::calls::is_for_space;
 use crate::operator::pools;
 use crate::ownership::share;
 use crate::plan::{chance, one_of};
