@@ -293,7 +293,7 @@ impl Volumes {
     pub(super) async fn flatten(&self) -> bool {
         let Some(volume) = any(self.all()) else { return false };
         let flatten = async || match self.calls.mds.flatten(&volume.name).await {
-            // As the refusal advises: a new metadata leader does not know how little a backup holds.
+            // As the refusal advises. A new metadata leader overrates what a backup holds.
             Err(error) if is_for_space(&error) => {
                 self.calls.mds.flatten_with(&volume.name, true).await
             }
