@@ -1,6 +1,7 @@
 //! How a caller wants to use a volume, and whether the driver can do that. Pure.
 
 use crate::status::missing;
+use rustix::process::Gid;
 use spline_rpc::csi::{Mode, VolumeCapability};
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -91,6 +92,8 @@ pub(crate) enum Access {
 pub(crate) struct Capability {
     pub(crate) access: Access,
     pub(crate) mode: Mode,
+    /// The pod's `fsGroup`.
+    pub(crate) group: Option<Gid>,
 }
 
 impl Capability {
@@ -119,10 +122,13 @@ impl Capability {
             _ => return Err(missing("volume_capability.access_type")),
         };
 
+        let named = asked.mount.as_ref().map(|mount| mount.volume_mount_group.as_str());
+        let group = named.filter(|text| !text.is_empty()).map(group_id).transpose()?;
+
         let mode = asked.access_mode.map_or(Mode::Unknown, |it| it.mode());
         let refusal = match (mode, &access) {
             (Mode::Unknown, _) => return Err(missing("volume_capability.access_mode")),
-            (_, Access::Shared { .. }) => return Ok(Self { access, mode }),
+            (_, Access::Shared { .. }) => return Ok(Self { access, mode, group }),
             (Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter, _) => {
                 "one node at a time has a volume, even to read it: use ReadWriteOnce, and a clone \
                  for each further node, or the class spline-shared"
@@ -136,7 +142,7 @@ impl Capability {
                  ReadWriteOnce, or for the live migration of a virtual machine a class with the \
                  parameter migratable: \"true\""
             }
-            _ => return Ok(Self { access, mode }),
+            _ => return Ok(Self { access, mode, group }),
         };
         Err(Status::invalid_argument(refusal))
     }
@@ -149,4 +155,14 @@ impl Capability {
     pub(crate) fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
     }
+}
+
+fn group_id(text: &str) -> Result<Gid, Status> {
+    // To chown(2), the largest number means no change.
+    let id = text.parse::<u32>().ok().filter(|id| *id != u32::MAX);
+    id.map(Gid::from_raw).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "volume_mount_group must be the number of a group: value={text:?}"
+        ))
+    })
 }

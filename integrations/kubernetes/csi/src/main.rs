@@ -267,7 +267,9 @@ async fn node(flags: NodeFlags, metrics: Metrics) -> anyhow::Result<()> {
     let endpoint = flags.kubelet_dir.join(format!("plugins/{DRIVER}/csi.sock"));
     let registry = flags.kubelet_dir.join(format!("plugins_registry/{DRIVER}.sock"));
 
-    let served = socket::serve(&endpoint, Node::routes(settings, metrics))?;
+    let node = Node::new(settings, metrics);
+    let served = socket::serve(&endpoint, node.routes())?;
+    tokio::spawn(node.detach_failed_mounts());
     tokio::try_join!(served, registration::serve(&registry, &endpoint)).map(drop)
 }
 

@@ -7,6 +7,7 @@
 
 mod allocation;
 mod format_record;
+mod group;
 mod mount_table;
 mod mounter;
 mod shared;
@@ -29,6 +30,7 @@ use spline_rpc::router::Router;
 use spline_rpc::server::Service;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use volume::NodeVolume;
@@ -38,6 +40,10 @@ const GET_VOLUME_STATS: i32 = 2;
 const EXPAND_VOLUME: i32 = 3;
 const VOLUME_CONDITION: i32 = 4;
 const SINGLE_NODE_MULTI_WRITER: i32 = 5;
+const VOLUME_MOUNT_GROUP: i32 = 6;
+
+/// Time between two searches for failed mounts. The kubelet repeats a mount at least every 2 min.
+const SEARCH_EVERY: Duration = Duration::from_secs(20);
 
 /// What the service works with.
 pub struct NodeSettings {
@@ -66,11 +72,15 @@ pub struct Node {
 }
 
 impl Node {
-    /// The services of a node, for a socket.
-    pub fn routes(settings: NodeSettings, metrics: Metrics) -> Service {
+    /// Does nothing yet.
+    pub fn new(settings: NodeSettings, metrics: Metrics) -> Arc<Self> {
         let (busy, questions) = Default::default();
-        let node = Self { settings: Arc::new(settings), busy, questions, metrics };
-        Router::<Self>::new(node)
+        Arc::new(Self { settings: Arc::new(settings), busy, questions, metrics })
+    }
+
+    /// The services of a node, for a socket.
+    pub fn routes(self: &Arc<Self>) -> Service {
+        Router::<Self>::new(Arc::clone(self))
             .route(pb::node::NodeGetCapabilities, Self::node_get_capabilities)
             .route(pb::node::NodeGetInfo, Self::node_get_info)
             .route(pb::node::NodeStageVolume, Self::node_stage_volume)
@@ -81,6 +91,32 @@ impl Node {
             .route(pb::node::NodeExpandVolume, Self::node_expand_volume)
             .merge(Identity::router())
             .into_service()
+    }
+
+    /// Detaches the staged mounts of shared volumes that have failed, and never returns. A kubelet
+    /// that has restarted tries to create the mount point before it calls the driver, and fails at
+    /// such a mount.
+    pub async fn detach_failed_mounts(self: Arc<Self>) {
+        // A call of the kubelet would take a mount for silent while this has a question there.
+        let questions = Busy::default();
+        loop {
+            let staged = SharedVolume::staged().unwrap_or_else(|status| {
+                tracing::warn!(error = status.message(), "can not read the table of mounts");
+                Vec::new()
+            });
+
+            for mount in staged {
+                let Some(name) = names::volume(&mount.source) else { continue };
+                let shared = SharedVolume::new(Arc::clone(&self.settings), name, questions.clone());
+                // Only then are the kubelet's calls kept away, and the mount is asked again.
+                if shared.has_failed(&mount.path).await {
+                    let at = mount.path;
+                    let detach = |_| async move { shared.detach_if_failed(&at).await };
+                    let _ = self.change("DetachFailedMount", &mount.source, detach).await;
+                }
+            }
+            tokio::time::sleep(SEARCH_EVERY).await;
+        }
     }
 
     fn volume(&self, id: &str) -> Result<NodeVolume, Status> {
@@ -122,6 +158,7 @@ impl Node {
             EXPAND_VOLUME,
             VOLUME_CONDITION,
             SINGLE_NODE_MULTI_WRITER,
+            VOLUME_MOUNT_GROUP,
         ]))
     }
 
@@ -177,7 +214,8 @@ impl Node {
             let read_only = asked.readonly || capability.is_read_only();
             match &capability.access {
                 Access::Shared { flags } => {
-                    volume.shared.publish(&staging, flags, &target, read_only).await?;
+                    let group = capability.group;
+                    volume.shared.publish(&staging, flags, group, &target, read_only).await?;
                 }
                 _ => volume.publish(&staging, &target, &capability, read_only).await?,
             }

@@ -3,6 +3,7 @@
 mod chart;
 mod claims;
 mod failover;
+mod groups;
 mod objects;
 mod replacement;
 mod shared;

@@ -2,13 +2,17 @@
 //! it, and hands the mount to [other pods](crate::pods::MountSupervisor).
 
 use super::NodeSettings;
+use super::group::{self, Reach};
 use super::mount_table::{self, Entry};
 use super::statistics::{condition, replicas, usage};
-use super::volume::{detach_copies, ensure_shared_with_kubelet, failed_at, taken};
+use super::volume::{
+    KUBELET_MOUNT_POINT, detach_copies, ensure_shared_with_kubelet, failed_at, taken,
+};
 use crate::busy::Busy;
 use crate::pods::pair_dir;
 use crate::program::run;
 use crate::status::{internal, of_cluster};
+use rustix::process::Gid;
 use spline_rpc::csi as pb;
 use spline_types::VolumeName;
 use std::path::{Path, PathBuf};
@@ -48,12 +52,33 @@ impl SharedVolume {
         Ok(mount_at(at)?.is_some_and(|mount| mount.kind == TYPE))
     }
 
-    /// Also replaces a mount that has failed. Pods that have that one keep it until they end.
-    pub(super) async fn stage(&self, at: &Path, flags: &[String]) -> Result<(), Status> {
-        if self.own_mount_at(at)?.is_some() {
-            let Answer::Failed(why) = self.ask(at).await else { return Ok(()) };
-            tracing::warn!(volume = %self.name, error = why.message(), "mounting again");
+    /// The mounts of shared volumes that the kubelet has staged.
+    pub(super) fn staged() -> Result<Vec<Entry>, Status> {
+        let mut mounts = mount_table::read()?;
+        mounts.retain(|mount| mount.kind == TYPE && mount.path.ends_with(KUBELET_MOUNT_POINT));
+        Ok(mounts)
+    }
+
+    pub(super) async fn has_failed(&self, at: &Path) -> bool {
+        matches!(self.ask(at).await, Answer::Failed(_))
+    }
+
+    /// Pods that have the mount keep it until they end.
+    pub(super) async fn detach_if_failed(&self, at: &Path) -> Result<(), Status> {
+        if self.own_mount_at(at)?.is_some()
+            && let Answer::Failed(why) = self.ask(at).await
+        {
+            tracing::warn!(volume = %self.name, error = why.message(), "detaching a failed mount");
             self.unmount(at).await?;
+        }
+        Ok(())
+    }
+
+    /// Also replaces a mount that has failed.
+    pub(super) async fn stage(&self, at: &Path, flags: &[String]) -> Result<(), Status> {
+        self.detach_if_failed(at).await?;
+        if self.own_mount_at(at)?.is_some() {
+            return Ok(());
         }
         ensure_shared_with_kubelet(at)?;
 
@@ -84,6 +109,7 @@ impl SharedVolume {
         &self,
         staging: &Path,
         flags: &[String],
+        group: Option<Gid>,
         at: &Path,
         read_only: bool,
     ) -> Result<(), Status> {
@@ -91,6 +117,9 @@ impl SharedVolume {
             // The kubelet does not stage again while it has the volume for an earlier pod.
             self.stage(staging, flags).await?;
             ensure_shared_with_kubelet(at.parent().unwrap_or(at))?;
+            if let Some(group) = group.filter(|_| !read_only) {
+                group::give(staging, group, Reach::Root).await?;
+            }
             std::fs::create_dir_all(at).map_err(failed_at(at))?;
             self.node.mounter.bind(staging, at).await?;
         }

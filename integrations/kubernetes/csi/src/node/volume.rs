@@ -3,6 +3,7 @@
 use super::NodeSettings;
 use super::allocation::is_unwritten;
 use super::format_record::FormatRecord;
+use super::group::{self, Reach};
 use super::mounter::Mount;
 use super::shared::SharedVolume;
 use super::statistics::{condition, replicas, usage};
@@ -25,7 +26,7 @@ const DATA_POD_LIMIT: Duration = Duration::from_secs(90);
 const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const GROWTH_POLL: Duration = Duration::from_millis(100);
 /// The name of the directory at which the kubelet stages a file system.
-const KUBELET_MOUNT_POINT: &str = "globalmount";
+pub(super) const KUBELET_MOUNT_POINT: &str = "globalmount";
 
 /// A device, and its health.
 type Mapping = (Device, DeviceHealth);
@@ -199,6 +200,9 @@ impl NodeVolume {
                     Access::Block => create_file(at).map(|()| device.to_string().into()),
                     Access::Mount { .. } | Access::Shared { .. } => {
                         staged.ok_or_else(not_staged)?;
+                        if let Some(group) = capability.group.filter(|_| !may_be_read_only) {
+                            group::give(staging, group, Reach::AllFiles).await?;
+                        }
                         std::fs::create_dir_all(at).map(|()| staging.to_owned())
                     }
                 };

@@ -162,6 +162,7 @@ impl Claim<'_> {
             mount: (!is_block).then(|| pb::MountVolume {
                 fs_type: fs_type.clone(),
                 mount_flags: class.mount_options.clone().unwrap_or_default(),
+                ..Default::default()
             }),
             access_mode: Some(pb::AccessMode { mode: access_mode(mode).into() }),
         };

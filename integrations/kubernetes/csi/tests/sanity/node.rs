@@ -4,6 +4,8 @@ use crate::controller::numbers;
 use crate::rig::{GIB, Rig, block, create, files, id, range, refused};
 use spline_rpc::csi::{self as pb, Empty, Mode};
 use spline_rpc::devices::ReplicaHealth;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
 use tonic::Status;
@@ -26,7 +28,7 @@ impl<'a> Use<'a> {
         capability: pb::VolumeCapability,
     ) -> Result<Self, Status> {
         let (staging, target) = (rig.path(&format!("{name} staging")), rig.path(name));
-        std::fs::create_dir_all(&staging).expect("the kubelet makes it");
+        fs::create_dir_all(&staging).expect("the kubelet makes it");
         let (volume, capability) = (rig.volume(name).await?, Some(capability));
         Ok(Self { rig, volume, capability, staging, target, readonly: false })
     }
@@ -94,7 +96,7 @@ fn ext4() -> pb::VolumeCapability {
 #[tokio::test]
 async fn calls_that_lack_something_are_refused() -> anyhow::Result<()> {
     let rig = Rig::start()?;
-    assert_eq!(numbers(rig.node().node_get_capabilities(Empty {}).await?), [1, 2, 3, 4, 5]);
+    assert_eq!(numbers(rig.node().node_get_capabilities(Empty {}).await?), [1, 2, 3, 4, 5, 6]);
     let info = rig.node().node_get_info(Empty {}).await?.into_inner();
     assert_eq!((&*info.node_id, info.max_volumes_per_node), ("node1", 7));
 
@@ -329,7 +331,7 @@ async fn nothing_is_mounted_where_the_kubelet_does_not_see_it() -> anyhow::Resul
 async fn only_a_mount_point_is_removed_before_the_unmap() -> anyhow::Result<()> {
     let rig = Rig::start()?;
     let used = Use { staging: rig.path("globalmount"), ..Use::new(&rig, "a", ext4()).await? };
-    std::fs::create_dir(&used.staging)?;
+    fs::create_dir(&used.staging)?;
     used.stage().await?;
 
     // After both points of the unmount, so the unmap fails.
@@ -344,5 +346,46 @@ async fn only_a_mount_point_is_removed_before_the_unmap() -> anyhow::Result<()> 
     raw.stage().await?;
     raw.unstage().await?;
     assert!(Path::new(&raw.staging).exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn all_files_get_the_pods_group_unless_the_root_has_it() -> anyhow::Result<()> {
+    let rig = Rig::start()?;
+    let with_group = |group: &str| {
+        let mount = pb::MountVolume { volume_mount_group: group.into(), ..Default::default() };
+        pb::VolumeCapability { mount: Some(mount), ..ext4() }
+    };
+    let own_group = rustix::process::getegid().as_raw().to_string();
+    let used = Use::new(&rig, "a", with_group(&own_group)).await?;
+    used.stage().await?;
+    for wrong in ["staff", "-1", "4294967295"] {
+        let bad = Use { capability: Some(with_group(wrong)), ..used.clone() };
+        refused(bad.publish().await, InvalidArgument, wrong);
+    }
+
+    let paths = ["", "dir", "dir/file", "../outside"].map(|it| Path::new(&used.staging).join(it));
+    let [root, dir, file, outside] = &paths;
+    fs::create_dir(dir)?;
+    fs::write(file, "")?;
+    fs::write(outside, "")?;
+    symlink(outside, root.join("link"))?;
+    let before = [0o755, 0o700, 0o4500, 0o600];
+    for (path, mode) in paths.iter().zip(before) {
+        fs::set_permissions(path, Permissions::from_mode(mode))?;
+    }
+    let modes = || paths.each_ref().map(|it| fs::metadata(it).expect("exists").mode() & 0o7777);
+
+    Use { readonly: true, ..used.clone() }.publish().await?;
+    used.unpublish().await?;
+    assert_eq!(modes(), before);
+
+    used.publish().await?;
+    used.unpublish().await?;
+    assert_eq!(modes(), [0o2775, 0o2770, 0o4760, 0o600]);
+
+    fs::set_permissions(file, Permissions::from_mode(0o400))?;
+    used.publish().await?;
+    assert_eq!(modes(), [0o2775, 0o2770, 0o400, 0o600]);
     Ok(())
 }

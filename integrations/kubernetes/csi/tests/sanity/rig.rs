@@ -55,7 +55,7 @@ impl Rig {
             mounter: Arc::clone(&machine) as _,
             runtime_dir: at("run"),
         };
-        let node = Node::routes(settings, Metrics::new(&mut Registry::default()));
+        let node = Node::new(settings, Metrics::new(&mut Registry::default())).routes();
         tokio::spawn(socket::serve(&at("node"), node)?);
 
         let socket = at("controller");
@@ -120,7 +120,7 @@ impl Drop for Rig {
 }
 
 pub(crate) fn files(fs_type: &str, mode: Mode) -> pb::VolumeCapability {
-    let mount = Some(pb::MountVolume { fs_type: fs_type.into(), mount_flags: Vec::new() });
+    let mount = Some(pb::MountVolume { fs_type: fs_type.into(), ..Default::default() });
     pb::VolumeCapability { mount, block: None, ..block(mode) }
 }
 

@@ -11,6 +11,7 @@ metadata:
 spec:
   # The cluster gives a volume to one node at a time by itself, so there is nothing to detach.
   attachRequired: false
+  # Only for older node plugins: this one applies fsGroup itself.
   fsGroupPolicy: File
   storageCapacity: true
   volumeLifecycleModes: [Persistent]
