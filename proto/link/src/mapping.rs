@@ -5,6 +5,7 @@
 //! Touching a page that has vanished from the file raises SIGBUS, so each caller must prevent or
 //! handle that.
 
+use rustix::fs::FileType;
 use rustix::mm::Advice;
 use std::fs::File;
 use std::io;
@@ -16,6 +17,8 @@ use vm_memory::{AtomicInteger, FileOffset, MmapRegion, VolatileMemory, VolatileS
 
 /// statfs(2).
 const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
+/// A DAX device may have such pages. Its descriptor does not tell, but it refuses smaller ones.
+const DEVICE_PAGE_BYTES: [usize; 2] = [2 << 20, 1 << 30];
 
 /// The mapping, which ends when it is dropped. Its methods return `None` for bytes outside of it.
 #[derive(Debug)]
@@ -36,14 +39,31 @@ impl FileMapping {
     /// # Errors
     /// If the range exceeds the address space, or the kernel refuses.
     pub fn new(fd: OwnedFd, offset: u64, length: u64) -> io::Result<Self> {
-        let huge_page = huge_page_bytes(fd.as_fd())?;
+        let file = Arc::new(File::from(fd));
+        let mut mapped = Self::with_pages(&file, offset, length, huge_page_bytes(file.as_fd())?);
+
+        for page_bytes in DEVICE_PAGE_BYTES {
+            let is_refused = matches!(&mapped, Err(it) if it.kind() == io::ErrorKind::InvalidInput);
+            if is_refused && is_device(file.as_fd())? {
+                mapped = Self::with_pages(&file, offset, length, Some(page_bytes));
+            }
+        }
+        mapped
+    }
+
+    fn with_pages(
+        file: &Arc<File>,
+        offset: u64,
+        length: u64,
+        huge_page: Option<usize>,
+    ) -> io::Result<Self> {
         let page_bytes = huge_page.unwrap_or(0).max(rustix::param::page_size());
         let lead = (offset % page_bytes as u64) as usize;
         let length = usize::try_from(length).map_err(|_| rustix::io::Errno::OVERFLOW)?;
         let end = lead.checked_add(length).and_then(|end| end.checked_next_multiple_of(page_bytes));
         let bytes = end.ok_or(rustix::io::Errno::OVERFLOW)?;
 
-        let file = Arc::new(File::from(fd));
+        let file = Arc::clone(file);
         let first_page = FileOffset::from_arc(Arc::clone(&file), offset - lead as u64);
         let pages = MmapRegion::from_file(first_page, bytes).map_err(|error| match error {
             MmapRegionError::Mmap(error) => error,
@@ -120,6 +140,10 @@ impl FileMapping {
         let at = usize::try_from(at).ok()?;
         (at.checked_add(length)? <= self.length).then(|| self.lead + at)
     }
+}
+
+fn is_device(fd: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(FileType::from_raw_mode(rustix::fs::fstat(fd)?.st_mode) == FileType::CharacterDevice)
 }
 
 /// The size of a huge page, if the file consists of them.

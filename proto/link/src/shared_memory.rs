@@ -77,10 +77,12 @@ impl SharedMemory {
     /// If the range is not within the file, or the kernel refuses.
     pub fn map(fd: OwnedFd, offset: u64, length: u64) -> Result<Self, MemoryError> {
         let stat = rustix::fs::fstat(&fd).map_err(io::Error::from)?;
-        if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
-            return Err(MemoryError::Kind);
-        }
-        let file = u64::try_from(stat.st_size).unwrap_or(0);
+        let file = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::RegularFile => u64::try_from(stat.st_size).unwrap_or(0),
+            // A DAX device has no size here. The guard catches an access beyond its end.
+            FileType::CharacterDevice => u64::MAX,
+            _ => return Err(MemoryError::Kind),
+        };
         if length == 0 || offset.checked_add(length).is_none_or(|end| end > file) {
             return Err(MemoryError::Range { offset, length, file });
         }
@@ -211,6 +213,18 @@ mod tests {
         rustix::fs::ftruncate(&fd, 8192).expect("grows");
         assert_eq!(memory.read(0, &mut [0; 512]), Err(Vanished));
         assert_eq!(memory.write(4096, &[1; 512]), Err(Vanished));
+    }
+
+    #[test]
+    fn a_character_device_is_mapped_with_a_guard() {
+        let device = std::fs::File::options().read(true).write(true).open("/dev/zero");
+        let memory = SharedMemory::map(device.expect("opens").into(), 0, 8192).expect("maps");
+        assert!(!memory.is_sealed());
+
+        let mut back = [0; 200];
+        memory.write(4000, &[1; 200]).expect("fits");
+        memory.read(4000, &mut back).expect("fits");
+        assert_eq!(back, [1; 200]);
     }
 
     #[test]

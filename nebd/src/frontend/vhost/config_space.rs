@@ -71,6 +71,9 @@ pub(crate) const PROTOCOL_FEATURES: u64 = PROTOCOL_MQ
 /// Bytes of the config space, the most that a front-end may ask for (VHOST_USER_MAX_CONFIG_SIZE).
 /// Fields of features that are not offered are zero.
 pub(crate) const CONFIG_BYTES: usize = 256;
+/// Where virtio-mmio has the config space. Older releases of cloud-hypervisor, and other users of
+/// the crate `vhost`, add this to their offsets.
+pub(crate) const MMIO_CONFIG_OFFSET: u32 = 0x100;
 /// Most bytes of one segment, and most segments of one request, so that a request stays within the
 /// gateway's limits.
 const SEGMENT_BYTES_MAX: u32 = 256 << 10;

@@ -18,6 +18,7 @@ use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use super::message::{Body, Header, InflightLayout, QueueAddresses, QueueNumber, Reply, Request};
 use crate::backend::export_info::Export;
 use queue_settings::{Phase, QueueState};
+use spline_types::BlockSize;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ pub struct Effects {
     pub reply: Option<Reply>,
     /// Orders for the workers, in this order.
     pub orders: Vec<Order>,
-    /// Why the message was refused, if the reply says so.
+    /// Why the message was refused, if the connection stays.
     pub refused: Option<Refusal>,
 }
 
@@ -51,6 +52,8 @@ pub struct Device {
     /// The front-end has the current config space.
     space_known: bool,
     features: u64,
+    /// The guest must be told the block size, and the log does not say yet that it is not.
+    may_warn_of_block_size: bool,
     /// The protocol features; `None` until the front-end names or uses any.
     protocol: Option<u64>,
     memory: Arc<GuestMemory>,
@@ -73,6 +76,7 @@ impl Device {
             space: config_space::config_space(export, shape.queues),
             space_known: false,
             features: 0,
+            may_warn_of_block_size: export.geometry.block_size != BlockSize::B512,
             protocol: None,
             memory: Arc::default(),
             log: None,
@@ -101,6 +105,10 @@ impl Device {
             Err(refusal) => match told {
                 Some(reply) => {
                     Ok(Effects { reply: Some(reply), orders: Vec::new(), refused: Some(refusal) })
+                }
+                // cloud-hypervisor passes on a write of the guest, which must not end its disk.
+                None if matches!(refusal, Refusal::Config) => {
+                    Ok(Effects { refused: Some(refusal), ..Effects::default() })
                 }
                 None => Err(refusal),
             },
@@ -204,6 +212,16 @@ impl Device {
         if changed & !config_space::LOG_ALL != 0 && self.is_serving() {
             return Err(Refusal::Serving("features"));
         }
+        if features & config_space::BLK_SIZE == 0
+            && std::mem::take(&mut self.may_warn_of_block_size)
+        {
+            tracing::warn!(
+                "the front-end ignores the block size, as Firecracker does: its guest assumes 512 \
+                 bytes, and misses partitions that were made for 4096; use a volume with \
+                 --block-size 512"
+            );
+        }
+
         let before = std::mem::replace(&mut self.features, features);
         if changed & config_space::LOG_ALL == 0 {
             return Ok(Effects::default());
@@ -484,10 +502,11 @@ impl Device {
 
     fn config(&mut self, offset: u32, bytes: u32, flags: u32) -> Result<Effects, Refusal> {
         self.needs(config_space::PROTOCOL_CONFIG)?;
+        let start = offset.checked_sub(config_space::MMIO_CONFIG_OFFSET).unwrap_or(offset);
         // The part that was read includes the capacity, the only field that changes.
-        self.space_known |= offset == 0 && bytes as usize >= size_of::<u64>();
-        let end = u64::from(offset) + u64::from(bytes);
-        let part = self.space.get(offset as usize..usize::try_from(end).unwrap_or(usize::MAX));
+        self.space_known |= start == 0 && bytes as usize >= size_of::<u64>();
+        let end = u64::from(start) + u64::from(bytes);
+        let part = self.space.get(start as usize..usize::try_from(end).unwrap_or(usize::MAX));
         // An empty part tells the front-end that the range is invalid.
         let part = part.unwrap_or_default().to_vec();
         Ok(Effects { reply: Some(Reply::config(offset, flags, part)), ..Effects::default() })

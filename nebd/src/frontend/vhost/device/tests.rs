@@ -470,13 +470,19 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     let whole = part(&mut device, 0, 256);
     assert_eq!(whole[..8], (export().geometry.size / 512).to_le_bytes());
     assert_eq!(part(&mut device, 34, 2), [4, 0]);
+    assert_eq!(part(&mut device, 0x100, 60), whole[..60], "as cloud-hypervisor asks");
+    assert_eq!(part(&mut device, 0x100 + 34, 2), [4, 0]);
 
     for (offset, bytes) in
-        [(0, 257), (256, 1), (u32::MAX, 1), (1, u32::MAX), (u32::MAX, u32::MAX), (0, 0)]
+        [(0, 257), (255, 2), (512, 1), (u32::MAX, 1), (1, u32::MAX), (u32::MAX, u32::MAX), (0, 0)]
     {
         assert!(part(&mut device, offset, bytes).is_empty(), "{offset}+{bytes}");
     }
-    assert!(matches!(device.refuses(Request::SetConfig), Refusal::Config));
+    for need_reply in [false, true] {
+        let written = device.say(Request::SetConfig, need_reply).expect("the connection stays");
+        assert!(matches!(written.refused, Some(Refusal::Config)));
+        assert_eq!(written.reply.is_some(), need_reply);
+    }
 
     assert!(!device.update(&export()));
     let mut larger = export();
@@ -489,6 +495,19 @@ fn the_config_space_is_read_in_parts_and_never_written() {
     assert!(device.channel().is_some());
     device.does(Request::SetProtocolFeatures(config_space::PROTOCOL_BACKEND_REQ));
     assert!(device.channel().is_none(), "it cannot ask for the config space");
+}
+
+#[test]
+fn a_front_end_that_ignores_large_blocks_causes_one_warning() {
+    assert!(!Device::fresh(false).may_warn_of_block_size);
+
+    let mut export = export();
+    export.geometry.block_size = BlockSize::B4096;
+    let mut device = Device::new(&export, SHAPE, false);
+    device.does(Request::SetFeatures(MODERN | config_space::BLK_SIZE));
+    assert!(device.may_warn_of_block_size);
+    device.does(Request::SetFeatures(MODERN));
+    assert!(!device.may_warn_of_block_size);
 }
 
 /// The descriptors and data of an arbitrary message.

@@ -13,6 +13,7 @@ fn is_read_within_its_bounds() -> anyhow::Result<()> {
         let mut guest = fixture.greeted()?;
         let whole = guest.config(0, 60)?;
         ensure!(whole[..8] == SECTORS.to_le_bytes(), "{whole:?}");
+        ensure!(guest.config(0x100, 60)? == whole, "as older cloud-hypervisors ask");
         for offset in [0, 1, 8, 59] {
             ensure!(guest.config(offset, 1)? == whole[offset as usize..][..1], "offset={offset}");
         }
@@ -26,7 +27,7 @@ fn beyond_its_end() -> anyhow::Result<()> {
         for (offset, size, room) in [
             (0, 0, 0),
             (0, MOST + 1, MOST + 1),
-            (MOST, 1, 1),
+            (2 * MOST, 1, 1),
             (MOST - 1, 2, 2),
             (u32::MAX, 2, 2),
             (u32::MAX - 1, 8, 8),
