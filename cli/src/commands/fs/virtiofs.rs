@@ -16,6 +16,8 @@ const OLDER_DAEMON: &str = "/usr/lib/qemu/virtiofsd";
 /// Of the device's configuration.
 const TAG_BYTES_MAX: usize = 36;
 const FUSE_MAGIC: u64 = 0x6573_5546;
+/// By default the daemon makes one call at a time, so one that waits would stop all of the guest's.
+const THREADS: u32 = 64;
 
 /// What the guest is to get.
 #[derive(clap::Args, Debug)]
@@ -32,6 +34,9 @@ pub(crate) struct VirtiofsFlags {
     /// Print the elements for libvirt, which starts virtiofsd itself
     #[arg(long)]
     xml: bool,
+    /// Let the guest ignore ACLs. One with a Linux before 5.13, or with Windows, needs this
+    #[arg(long, conflicts_with = "xml")]
+    no_acl: bool,
 }
 
 #[derive(Serialize)]
@@ -57,7 +62,7 @@ fn tag(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn run(flags: VirtiofsFlags, output: Output) -> anyhow::Result<()> {
-    let VirtiofsFlags { dir, tag, socket, xml } = flags;
+    let VirtiofsFlags { dir, tag, socket, xml, no_acl } = flags;
     let dir = mounted(&dir)?;
     let daemon = [DAEMON, OLDER_DAEMON].into_iter().find(|path| Path::new(path).exists());
     if daemon.is_none() {
@@ -77,7 +82,7 @@ pub(super) fn run(flags: VirtiofsFlags, output: Output) -> anyhow::Result<()> {
 
     let socket = socket.unwrap_or_else(|| format!("/run/virtiofs-{tag}.sock").into());
     let socket = text_of(&std::path::absolute(socket)?)?;
-    output.print(&ForQemu::new(daemon, &dir, &socket, &tag), ForQemu::text)
+    output.print(&ForQemu::new(daemon, &dir, &socket, &tag, !no_acl), ForQemu::text)
 }
 
 /// Otherwise the guest would fill the directory below a mount that is missing.
@@ -99,25 +104,30 @@ fn text_of(path: &Path) -> anyhow::Result<String> {
 fn filesystem_xml(daemon: &str, dir: &str, tag: &str) -> String {
     format!(
         "<filesystem type='mount' accessmode='passthrough'>\n  <driver type='virtiofs'/>\n  \
-         <binary path='{daemon}' xattr='on'/>\n  <source dir='{}'/>\n  <target dir='{tag}'/>\n\
-         </filesystem>\n",
+         <binary path='{daemon}' xattr='on'>\n    <thread_pool size='{THREADS}'/>\n  </binary>\n  \
+         <source dir='{}'/>\n  <target dir='{tag}'/>\n</filesystem>\n",
         escape(dir)
     )
 }
 
 impl ForQemu {
-    fn new(daemon: &str, dir: &str, socket: &str, tag: &str) -> Self {
+    fn new(daemon: &str, dir: &str, socket: &str, tag: &str, has_acls: bool) -> Self {
         let mut virtiofsd = vec![daemon.to_owned(), format!("--socket-path={socket}")];
         if daemon == OLDER_DAEMON {
             let source = dir.replace('\\', "\\\\").replace(',', "\\,");
-            virtiofsd.extend(["-o".into(), format!("source={source},cache=auto,xattr")]);
+            let acls = if has_acls { ",posix_acl" } else { "" };
+            virtiofsd.extend(["-o".into(), format!("source={source},cache=auto,xattr{acls}")]);
         } else {
             virtiofsd.extend([
                 format!("--shared-dir={dir}"),
                 "--cache=auto".into(),
                 "--xattr".into(),
+                // The handles of a mount that release 0.2.0 has made go stale. Descriptors do not.
+                "--inode-file-handles=never".into(),
             ]);
+            virtiofsd.extend(has_acls.then(|| "--posix-acl".into()));
         }
+        virtiofsd.push(format!("--thread-pool-size={THREADS}"));
 
         let qemu = vec![
             "-chardev".into(),
@@ -152,10 +162,20 @@ mod tests {
 
     #[test]
     fn a_path_stays_one_value_for_each_program() {
-        let older = ForQemu::new(OLDER_DAEMON, "/mnt/a,b\\c", "/run/x,y", "t");
+        let older = ForQemu::new(OLDER_DAEMON, "/mnt/a,b\\c", "/run/x,y", "t", false);
         assert_eq!(older.virtiofsd[3], "source=/mnt/a\\,b\\\\c,cache=auto,xattr");
         assert_eq!(older.qemu[1], "socket,id=fs-t,path=/run/x,,y");
-        assert_eq!(ForQemu::new(DAEMON, "/a,b", "/s", "t").virtiofsd[2], "--shared-dir=/a,b");
+        assert_eq!(ForQemu::new(DAEMON, "/a,b", "/s", "t", true).virtiofsd[2], "--shared-dir=/a,b");
         assert!(filesystem_xml(DAEMON, "/a'<&", "t").contains("dir='/a&apos;&lt;&amp;'/>"));
+    }
+
+    #[test]
+    fn each_daemon_gets_threads_and_acls() {
+        let line =
+            |daemon, has_acls| ForQemu::new(daemon, "/d", "/s", "t", has_acls).virtiofsd.join(" ");
+        assert!(line(OLDER_DAEMON, true).ends_with(",xattr,posix_acl --thread-pool-size=64"));
+        assert!(line(DAEMON, true).ends_with("-handles=never --posix-acl --thread-pool-size=64"));
+        assert!(line(DAEMON, false).ends_with("-handles=never --thread-pool-size=64"));
+        assert!(filesystem_xml(DAEMON, "/d", "t").contains("<thread_pool size='64'/>"));
     }
 }

@@ -12,6 +12,8 @@ const ROUND_CYCLES: usize = 5;
 
 /// Builds a tree again and again, and checks it past the guest's cache.
 const SCRIPT: &str = r#"
+# Only its ACL lets this user read the file.
+setpriv --reuid 65534 --regid 65534 --clear-groups cat /mnt/private
 build() {
     rm -rf /mnt/tree /run/tree
     for dir in 1 2 3; do
@@ -38,6 +40,7 @@ umount /mnt
 fn a_guest_builds_and_verifies_a_tree_while_client_and_server_are_killed() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let dir = fixture.directory("guest")?;
+    dir.shell("touch $A/private; chmod 600 $A/private; setfacl -m u:65534:r $A/private")?;
     let socket = dir.local.join("socket");
     let line = format!("fs virtiofs {} --socket {}", dir.a.display(), socket.display());
     let printed = spline(&fixture.cluster, &line)?;
