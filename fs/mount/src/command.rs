@@ -39,7 +39,9 @@ Mount options:
   log=FILE        Append the log to FILE instead of the system's log
   timeout=TIME    Wait so long for the cluster and a file server [default: 80s]
   allow_other     Let other users in; root's mounts always do
-  Also nosuid, nodev, noexec, noatime, sync, remount, _netdev, nofail and x-*: see mount(8)
+  context=LABEL   The SELinux label of all files; also fscontext, defcontext and rootcontext
+  Also nosuid, nodev, noexec, nosymfollow, sync, remount, _netdev, nofail, x-* and the other
+  general options of mount(8)
 
 Examples:
   sudo spline-mount shared /mnt/shared
@@ -74,6 +76,13 @@ struct Flags {
     /// Has no effect: /etc/mtab is never written
     #[arg(short = 'n')]
     _no_mtab: bool,
+    /// Mount in the mount namespace of this process id or file. This program and the host's key
+    /// must be there too
+    #[arg(short = 'N')]
+    namespace: Option<String>,
+    /// Has no effect: the type of the file system
+    #[arg(short = 't', value_name = "TYPE", value_parser = ["spline", mount_point::TYPE])]
+    _kind: Option<String>,
 }
 
 /// Runs the command with the arguments of the process.
@@ -97,10 +106,24 @@ pub fn run() -> ExitCode {
             if name.contains('@') && !options.remounts {
                 options.flags |= libc::MS_RDONLY;
             }
+            drop_ineffective(&mut options);
             let mounted = mount(name, &flags, &options);
             mounted.map_or_else(|error| fail(error, MOUNT_FAILED), |()| ExitCode::SUCCESS)
         }
         Err(error) => fail(error, WRONG_USAGE),
+    }
+}
+
+/// Warns of options that ask for more than the mount can give.
+fn drop_ineffective(options: &mut Options) {
+    if options.flags & libc::MS_DIRSYNC != 0 {
+        options.flags &= !libc::MS_DIRSYNC;
+        eprintln!("spline-mount: warning: dirsync has no effect, programs must call fsync");
+    }
+    // The kernel would refuse them. mount(8) leaves them out too.
+    if !options.contexts.is_empty() && !mount_point::has_selinux() {
+        let contexts = std::mem::take(&mut options.contexts).join(",");
+        eprintln!("spline-mount: warning: SELinux is off, so this has no effect: {contexts}");
     }
 }
 
@@ -111,6 +134,10 @@ fn as_typed(name: &str) -> &str {
 }
 
 fn mount(name: &str, flags: &Flags, options: &Options) -> anyhow::Result<()> {
+    if let Some(namespace) = &flags.namespace {
+        mount_point::enter_namespace(namespace)?;
+    }
+
     let dir = directory(&flags.dir)?;
     if options.remounts {
         ensure!(Mounted::at(&dir)?.is_some(), "nothing is mounted there, leave remount out");

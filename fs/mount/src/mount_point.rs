@@ -5,8 +5,9 @@ use crate::options::Options;
 use crate::sys;
 use anyhow::{Context, ensure};
 use rustix::process::{geteuid, getgid, getuid};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::{self, File};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::Command;
 
@@ -63,13 +64,14 @@ pub(crate) fn mount(name: &str, dir: &Path, options: &Options) -> anyhow::Result
     let device = File::options().read(true).write(true).open(DEVICE).with_context(|| {
         format!("can not open {DEVICE}; run modprobe fuse, or give the container that device")
     })?;
-    let data = format!(
+    let own = format!(
         "fd={},rootmode={:o},user_id={},group_id={},default_permissions,allow_other",
         device.as_raw_fd(),
         libc::S_IFDIR,
         getuid().as_raw(),
         getgid().as_raw(),
     );
+    let data = [&[own][..], &options.contexts[..]].concat().join(",");
     sys::mount(name, dir, TYPE, options.flags, &data).context("the kernel refuses")?;
     Ok(device.into())
 }
@@ -79,6 +81,7 @@ fn mount_as_user(name: &str, dir: &Path, options: &Options) -> anyhow::Result<Ow
     let mut words = Vec::from_iter(options.flag_names());
     words.extend([&*source, "subtype=spline", "default_permissions"]);
     words.extend(options.allows_others.then_some("allow_other"));
+    words.extend(options.contexts.iter().map(String::as_str));
 
     let [own, other] = sys::socket_pair()?;
     let mut command = Command::new(FUSERMOUNT);
@@ -93,7 +96,25 @@ fn mount_as_user(name: &str, dir: &Path, options: &Options) -> anyhow::Result<Ow
 }
 
 pub(crate) fn remount(name: &str, dir: &Path, options: &Options) -> anyhow::Result<()> {
-    sys::mount(name, dir, TYPE, options.flags | libc::MS_REMOUNT, "").context("the kernel refuses")
+    let (flags, data) = (options.flags | libc::MS_REMOUNT, options.contexts.join(","));
+    sys::mount(name, dir, TYPE, flags, &data).context("the kernel refuses")
+}
+
+/// Whether the kernel knows labels. A container can tell this too.
+pub(crate) fn has_selinux() -> bool {
+    fs::read_to_string("/proc/filesystems").is_ok_and(|all| all.contains("selinuxfs"))
+}
+
+/// Moves this process into the mount namespace of a process id or a file. It must have one thread.
+pub(crate) fn enter_namespace(namespace: &str) -> anyhow::Result<()> {
+    let path = match namespace.parse::<u32>() {
+        Ok(process) => format!("/proc/{process}/ns/mnt"),
+        Err(_) => namespace.to_owned(),
+    };
+    let failure = || format!("can not enter the mount namespace: path={path}");
+
+    let file = File::open(&path).with_context(failure)?;
+    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount)).with_context(failure)
 }
 
 /// Takes back a mount that has not begun to work.

@@ -18,17 +18,21 @@ struct Flag {
     bit: c_ulong,
 }
 
-const FLAGS: [Flag; 6] = [
+const FLAGS: [Flag; 8] = [
     Flag { on: "ro", off: "rw", bit: libc::MS_RDONLY },
     Flag { on: "nosuid", off: "suid", bit: libc::MS_NOSUID },
     Flag { on: "nodev", off: "dev", bit: libc::MS_NODEV },
     Flag { on: "noexec", off: "exec", bit: libc::MS_NOEXEC },
     Flag { on: "noatime", off: "atime", bit: libc::MS_NOATIME },
     Flag { on: "sync", off: "async", bit: libc::MS_SYNCHRONOUS },
+    Flag { on: "dirsync", off: "nodirsync", bit: libc::MS_DIRSYNC },
+    Flag { on: "nosymfollow", off: "symfollow", bit: libc::MS_NOSYMFOLLOW },
 ];
 
-/// They are for mount(8) and systemd, always hold, or concern access times, which reads never set.
+/// They are for mount(8) and systemd, always hold, mean nothing to FUSE, or concern access times,
+/// which reads never set.
 const WITHOUT_EFFECT: &str = "defaults auto noauto _netdev nofail user nouser users owner group \
+    nousers noowner nogroup helper uhelper iversion noiversion mand nomand seclabel \
     comment silent loud default_permissions user_id group_id acl user_xattr \
     relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime";
 
@@ -41,6 +45,8 @@ pub struct Options {
     pub remounts: bool,
     /// Other users may use the mount. Root's mounts always allow that.
     pub allows_others: bool,
+    /// The options for SELinux, such as `context=…`, as they are written.
+    pub contexts: Vec<String>,
     /// The metadata servers.
     pub mds: Vec<String>,
     /// The directory with the host's key.
@@ -71,7 +77,7 @@ impl Options {
     /// If a value is wrong, or an option is unknown and `is_sloppy` is false.
     pub fn parse(text: &str, is_sloppy: bool) -> anyhow::Result<Self> {
         let mut options = Self { timeout: TIMEOUT, ..Self::default() };
-        for option in text.split(',').filter(|option| !option.is_empty()) {
+        for option in split(text).filter(|option| !option.is_empty()) {
             options.add(option, is_sloppy).map_err(|why| anyhow!("option {option}: {why}"))?;
         }
         Ok(options)
@@ -100,6 +106,12 @@ impl Options {
             (key @ ("mds" | "trust_dir" | "key_dir" | "path" | "log" | "timeout"), "") => {
                 bail!("write {key}=VALUE")
             }
+            (key @ ("context" | "fscontext" | "defcontext" | "rootcontext"), label) => {
+                let bare = label.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+                let bare = bare.unwrap_or(label);
+                ensure!(!bare.is_empty() && !bare.contains('"'), "write {key}=\"LABEL\"");
+                self.contexts.push(option.to_owned());
+            }
             ("path", path) => self.path = path.parse().map_err(Error::msg)?,
             ("pair_dir", path) => self.pair_dir = Some(path.into()),
             ("cluster", id) => self.cluster = Some(id.to_owned()),
@@ -121,4 +133,16 @@ impl Options {
         }
         Ok(())
     }
+}
+
+/// Splits at each comma that is not in a quoted value, such as a label with two categories.
+fn split(text: &str) -> impl Iterator<Item = &str> {
+    let (mut is_quoted, mut previous) = (false, ',');
+    text.split(move |sign: char| {
+        if sign == '"' {
+            is_quoted = !is_quoted && previous == '=';
+        }
+        previous = sign;
+        sign == ',' && !is_quoted
+    })
 }

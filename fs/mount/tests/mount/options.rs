@@ -24,6 +24,21 @@ fn a_line_of_fstab_is_understood() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_general_options_of_mount_are_understood() -> anyhow::Result<()> {
+    let label = r#"context="system_u:object_r:container_file_t:s0:c1,c2""#;
+    let text = format!("iversion,noiversion,nomand,seclabel,{label},nosymfollow,rootcontext=a:b:c");
+    let options = Options::parse(&text, false)?;
+    assert_eq!(options.contexts, [label, "rootcontext=a:b:c"]);
+    assert_eq!(Vec::from_iter(options.flag_names()), ["nosymfollow"]);
+
+    assert!(Options::parse(r#"log=/a"b,ro"#, false)?.is_read_only());
+    for wrong in ["context", "context=", r#"context="""#, r#"context="a,ro"#] {
+        assert!(Options::parse(wrong, true).is_err(), "{wrong}");
+    }
+    Ok(())
+}
+
+#[test]
 fn wrong_options_are_named_and_sloppiness_excuses_only_unknown_ones() {
     let unknown = ["readonly", "ro=1", "192.0.2.2:6700"];
     let wrong = ["log", "mds=", "mds=host:port", "timeout=0", "timeout=soon", "timeout=25h"];
@@ -40,6 +55,9 @@ fn exit_codes_and_names_are_those_of_mount() -> anyhow::Result<()> {
         ("shared", 1, "<DIR>"),
         ("shared /proc/none -o fast", 1, "option fast"),
         ("shared /proc/none -s -n -f -v -o fast", 32, "does not exist"),
+        ("shared /proc/none -t fuse.spline -o dirsync", 32, "dirsync has no effect"),
+        ("shared /proc/none -t ext4", 1, "ext4"),
+        ("shared /proc/none -N /dev/null", 32, "can not enter the mount namespace"),
         ("shared /dev/null", 32, "not a directory"),
         ("serve /proc/none", 32, "can not mount serve on"),
         ("/home /proc/none", 32, "can not mount home on"),
