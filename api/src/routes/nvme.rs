@@ -103,6 +103,9 @@ struct HostNetworks {
     networks: Vec<String>,
     /// By default it keeps the secret that it has, or stays without one.
     secret: Option<SecretChange>,
+    /// In place of `secret`: the host's own, which may serve all its exports. It begins with
+    /// `DHHC-1:00:`, and has 32 bytes, as `nvme gen-dhchap-key` makes it.
+    given_secret: Option<String>,
 }
 
 /// Let a host discover an export and connect to it
@@ -114,7 +117,8 @@ async fn allow_nvme_host(
     Path(host): Path<HostPath>,
     Json(body): Json<HostNetworks>,
 ) -> Reply<NvmeExport> {
-    Ok(Json(mds.allow_nvme_host(&name, host.nqn, body.networks, body.secret).await?))
+    let HostNetworks { networks, secret, given_secret } = body;
+    Ok(Json(mds.allow_nvme_host(&name, host.nqn, networks, secret, given_secret).await?))
 }
 
 /// Take a host off the list of an export, and disconnect it

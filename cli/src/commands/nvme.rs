@@ -5,12 +5,18 @@
 use crate::mds_connection::Caller;
 use crate::ui::output::{Output, pairs, table};
 use crate::ui::shell_quoting::quoted;
+use anyhow::Context;
 use serde_json::json;
 use spline_admin::nvme::{NewNvmeExport, NvmeExport, NvmeHost, NvmePortal, SecretChange};
 use spline_admin::states::PortalState;
+use spline_process::config::path;
+use spline_process::text_decoder::first_line;
 use spline_trust::Network;
 use spline_types::VolumeName;
+use std::fs::File;
+use std::io::{self, BufReader};
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 /// Commands on exports over NVMe/TCP.
 #[derive(clap::Subcommand, Debug)]
@@ -39,8 +45,9 @@ pub(crate) enum NvmeCommand {
         force: bool,
     },
     /// Let a host discover an export and connect to it
-    #[command(after_help = "Example:\n  \
-        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret")]
+    #[command(after_help = "Examples:\n  \
+        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret\n  \
+        spline nvme allow disk1 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret-file key")]
     Allow {
         /// The volume
         volume: VolumeName,
@@ -57,6 +64,10 @@ pub(crate) enum NvmeCommand {
         /// Likewise, and replace the secret that it has
         #[arg(long, group = "authentication")]
         new_secret: bool,
+        /// Likewise, with the secret in this file, or with - on standard input. One secret can so
+        /// serve all exports of a host. Make it with nvme gen-dhchap-key
+        #[arg(long, value_name = "FILE", group = "authentication", value_parser = path::parser())]
+        secret_file: Option<PathBuf>,
         /// It needs no secret any more
         #[arg(long, group = "authentication")]
         no_secret: bool,
@@ -105,7 +116,8 @@ pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result
             warn_of_gaps(&export, output);
             output.print(&export, connect_commands)
         }
-        NvmeCommand::Allow { volume, host, from, secret, new_secret, no_secret } => {
+        NvmeCommand::Allow { volume, host, from, secret, new_secret, secret_file, no_secret } => {
+            let given = secret_file.as_deref().map(read_secret).transpose()?;
             let asked = [
                 (secret, SecretChange::Ensure),
                 (new_secret, SecretChange::New),
@@ -114,7 +126,7 @@ pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result
             let change =
                 asked.into_iter().find_map(|(is_asked, change)| is_asked.then_some(change));
             let export =
-                client.allow_nvme_host(&volume, host.clone(), texts(&from), change).await?;
+                client.allow_nvme_host(&volume, host.clone(), texts(&from), change, given).await?;
             warn_of_secret(&export, &host, output);
             output.print(&export, connect_commands)
         }
@@ -142,6 +154,16 @@ pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result
     }
 }
 
+fn read_secret(file: &Path) -> anyhow::Result<String> {
+    let failure = || format!("can not read the secret: path={}", file.display());
+    let line = if file == Path::new("-") {
+        first_line(io::stdin().lock())
+    } else {
+        first_line(BufReader::new(File::open(file).with_context(failure)?))
+    };
+    line.with_context(failure)
+}
+
 fn texts(values: &[impl ToString]) -> Vec<String> {
     values.iter().map(ToString::to_string).collect()
 }
@@ -165,8 +187,10 @@ fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
     } else if host.has_secret && host.connected {
         output.warn(
             "the host is connected, and without this secret it loses the disk at its next \
-             reconnection: unmount the disk there, disconnect, and connect with these lines. To cut \
-             a thief off, run spline nvme deny, and then allow with --new-secret",
+             reconnection: write the secret into /sys/class/nvme/nvmeX/dhchap_secret of each of \
+             the disk's controllers there. If it has connected without a secret, unmount the \
+             disk, disconnect, and connect with these lines. To cut a thief off, run spline nvme \
+             deny, and then allow with --new-secret",
         );
     }
 }

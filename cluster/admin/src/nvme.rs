@@ -95,15 +95,18 @@ impl MdsClient {
         self.ensure(pb::nvme::Export, request).await.map(Into::into)
     }
 
-    /// Lets a host connect from these networks, and from no others.
+    /// Lets a host connect from these networks, and from no others. `given_secret` is one that the
+    /// host has already, in place of a `secret`.
     pub async fn allow_nvme_host(
         &self,
         volume: &VolumeName,
         host: String,
         networks: Vec<String>,
         secret: Option<SecretChange>,
+        given_secret: Option<String>,
     ) -> Result<NvmeExport> {
         let secret = match secret {
+            None if given_secret.is_some() => "given",
             None => "",
             Some(SecretChange::Ensure) => "ensure",
             Some(SecretChange::New) => "new",
@@ -119,6 +122,7 @@ impl MdsClient {
             host,
             networks,
             secret: secret.into(),
+            given_secret: given_secret.unwrap_or_default(),
         };
         self.ensure(pb::nvme::Allow, request).await.map(Into::into)
     }

@@ -128,11 +128,12 @@ pub(crate) async fn export(
 }
 
 /// What becomes of the secret of a host that is allowed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SecretChange {
     /// It gets one, unless it has one.
     Ensure,
     Replace,
+    Set(HostSecret),
     Remove,
 }
 
@@ -154,6 +155,7 @@ pub(crate) async fn allow_with_secret(
     let secret = match change {
         SecretChange::Ensure if old.is_some() => old,
         SecretChange::Ensure | SecretChange::Replace => Some(HostSecret(rand::random())),
+        SecretChange::Set(given) => Some(given),
         SecretChange::Remove => None,
     };
     change_hosts(context, name, NvmeCommand::AllowWithSecret(hosts, secret)).await

@@ -9,7 +9,7 @@ use crate::ops::soft_state::portal_registry::{Poll, Report};
 use spline_metadata::command::nvme::NvmeCommand;
 use spline_metadata::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use spline_metadata::record::Volume;
-use spline_metadata::record::nvme::{AllowedHosts, NvmeExport};
+use spline_metadata::record::nvme::{AllowedHosts, HostSecret, NvmeExport};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
 use spline_trust::Network;
@@ -66,7 +66,7 @@ async fn allow(
     let name = name(&asked.volume)?;
     let (context, hosts) =
         (&leadership.context, allowed_hosts(std::slice::from_ref(&asked.host), &asked.networks)?);
-    let Some(change) = secret_change(&asked.secret)? else {
+    let Some(change) = secret_change(&asked.secret, &asked.given_secret)? else {
         return nvme::change_hosts(context, &name, NvmeCommand::Allow(hosts)).await.map(message);
     };
     let export = nvme::allow_with_secret(context, &name, hosts, change).await?;
@@ -114,13 +114,25 @@ async fn poll(call: &Call, asked: pb::PortalPollRequest) -> Result<pb::PortalPol
     Ok(pb::PortalPollReply { version, orders, may_leave })
 }
 
-fn secret_change(text: &str) -> Result<Option<SecretChange>, Refusal> {
+/// No refusal quotes `given`, because refusals are audited.
+fn secret_change(text: &str, given: &str) -> Result<Option<SecretChange>, Refusal> {
     match text {
+        "given" => {
+            HostSecret::parse(given).map(|it| Some(SecretChange::Set(it))).ok_or_else(|| {
+                Refusal::invalid(
+                    "the secret is damaged, or is not DHHC-1:00: with 32 bytes; make one with nvme \
+                     gen-dhchap-key --hmac=0 --key-length=32",
+                )
+            })
+        }
+        _ if !given.is_empty() => Err(Refusal::invalid("give either secret or given_secret")),
         "" => Ok(None),
         "ensure" => Ok(Some(SecretChange::Ensure)),
         "new" => Ok(Some(SecretChange::Replace)),
         "none" => Ok(Some(SecretChange::Remove)),
-        _ => Err(Refusal::invalid(format!("secret must be ensure, new or none: value={text:.64}"))),
+        _ => Err(Refusal::invalid(format!(
+            "secret must be ensure, new, given or none: value={text:.64}"
+        ))),
     }
 }
 

@@ -7,6 +7,8 @@ use spline_trust::Network;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+const SECRET_PREFIX: &str = "DHHC-1:00:";
+
 /// Host NQNs, each with the networks from which it may connect.
 pub type AllowedHosts = BTreeMap<String, Vec<Network>>;
 
@@ -35,7 +37,16 @@ impl HostSecret {
     /// As `nvme connect --dhchap-secret` takes it. `00` says that the key is used as it is.
     pub fn reveal(&self) -> String {
         let checksum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &self.0) as u32;
-        format!("DHHC-1:00:{}:", STANDARD.encode([&self.0[..], &checksum.to_le_bytes()].concat()))
+        format!(
+            "{SECRET_PREFIX}{}:",
+            STANDARD.encode([&self.0[..], &checksum.to_le_bytes()].concat())
+        )
+    }
+
+    /// Reads what [`reveal`](Self::reveal) writes. `None` also if the checksum is wrong.
+    pub fn parse(text: &str) -> Option<Self> {
+        let bytes = STANDARD.decode(text.strip_prefix(SECRET_PREFIX)?.strip_suffix(':')?).ok()?;
+        Some(Self(*bytes.first_chunk()?)).filter(|secret| secret.reveal() == text)
     }
 }
 
@@ -73,5 +84,11 @@ mod tests {
     fn a_secret_is_written_as_nvme_cli_writes_it() {
         let secret = super::HostSecret(std::array::from_fn(|at| at as u8));
         assert_eq!(secret.reveal(), "DHHC-1:00:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh+KfiaR:");
+
+        let text = secret.reveal();
+        assert_eq!(super::HostSecret::parse(&text), Some(secret));
+        for (right, wrong) in [(":00:", ":01:"), ("AAEC", "AAED"), ("AAEC", ""), ("R:", "RAAAA:")] {
+            assert_eq!(super::HostSecret::parse(&text.replace(right, wrong)), None, "{wrong}");
+        }
     }
 }

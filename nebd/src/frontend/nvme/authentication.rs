@@ -2,9 +2,9 @@
 //! the base specification 2.0. Pure.
 //!
 //! Only the host proves who it is. There is no Diffie-Hellman exchange: that protects a weak secret
-//! from an eavesdropper, and ours are 256 random bits.
+//! from an eavesdropper, and those that Spline or nvme-cli makes are 256 random bits.
 
-use super::command::{Command, Connect, Status, number};
+use super::command::{Command, Status, number};
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use spline_export::nvme::HostSecret;
@@ -68,7 +68,25 @@ enum Stage {
     Ended(Result<(), Failure>),
 }
 
-/// The authentication of one queue. It has one attempt.
+/// Whom an authentication is between, and what the host must have.
+#[derive(Clone, Copy)]
+pub(super) struct Credentials<'a> {
+    pub(super) host_nqn: &'a str,
+    pub(super) subsystem_nqn: &'a str,
+    pub(super) secret: &'a HostSecret,
+}
+
+/// Whether this is one of the two commands of an authentication.
+pub(super) fn is_command(command: &Command) -> bool {
+    matches!(command.fabrics_type(), Some(SEND | RECEIVE))
+}
+
+/// Whether a host begins an authentication by sending this.
+pub(super) fn is_negotiation(data: &[u8]) -> bool {
+    data.starts_with(&NEGOTIATE)
+}
+
+/// One attempt of a host to authenticate on one queue.
 #[derive(Debug)]
 pub(super) struct Authentication {
     stage: Stage,
@@ -92,10 +110,9 @@ impl Authentication {
         &mut self,
         command: &Command,
         data: &[u8],
-        connect: &Connect,
-        secret: &HostSecret,
+        credentials: Credentials<'_>,
     ) -> Result<Vec<u8>, Status> {
-        let kind = command.fabrics_type().filter(|kind| [SEND, RECEIVE].contains(kind));
+        let kind = command.fabrics_type().filter(|_| is_command(command));
         match (kind, self.stage) {
             (None, _) | (_, Stage::Ended(_)) => Err(Status::AUTHENTICATION_REQUIRED),
             _ if command.dword(10).to_be_bytes()[0] != SECURITY_PROTOCOL => {
@@ -106,7 +123,7 @@ impl Authentication {
                     Stage::AwaitsNegotiation => self
                         .negotiate(data)
                         .map_or_else(|it| Stage::HasVerdict(Err(it)), |()| Stage::HasChallenge),
-                    Stage::AwaitsReply => Stage::HasVerdict(self.judge(data, connect, secret)),
+                    Stage::AwaitsReply => Stage::HasVerdict(self.judge(data, credentials)),
                     _ => Stage::HasVerdict(Err(Failure::Order)),
                 };
                 Ok(Vec::new())
@@ -141,7 +158,8 @@ impl Authentication {
         ensure(has(&lists[LIST_BYTES..], *groups, NO_DH_GROUP), Failure::Group)
     }
 
-    fn judge(&self, message: &[u8], connect: &Connect, secret: &HostSecret) -> Result<(), Failure> {
+    fn judge(&self, message: &[u8], credentials: Credentials<'_>) -> Result<(), Failure> {
+        let Credentials { host_nqn, subsystem_nqn, secret } = credentials;
         let (head, rest) = message.split_first_chunk::<HEAD>().ok_or(Failure::Payload)?;
         let (hash_bytes, challenges_target, dh_bytes) =
             (head[6], head[8] != 0, number::<2>(head, 10));
@@ -156,9 +174,9 @@ impl Authentication {
             &SEQUENCE_NUMBER.to_le_bytes(),
             &self.transaction,
             b"\0HostHost",
-            connect.host.nqn.as_bytes(),
+            host_nqn.as_bytes(),
             b"\0",
-            connect.subsystem.as_bytes(),
+            subsystem_nqn.as_bytes(),
         ];
         parts.into_iter().for_each(|part| expected.update(part));
         let response = rest.get(..HASH_BYTES).ok_or(Failure::Payload)?;
@@ -211,19 +229,15 @@ mod tests {
 
     /// Sends each message, and fetches the answer to it.
     fn converse(messages: &[Vec<u8>]) -> Authentication {
-        let (mut start, mut data) = (command(1), vec![0; 1024]);
-        start.0[43] = 0;
-        data[256..261].copy_from_slice(b"nqn.s");
-        data[512..517].copy_from_slice(b"nqn.h");
-        let connect = Connect::of(&start, &data).expect("a Connect");
-        let secret = HostSecret(std::array::from_fn(|at| at as u8));
+        let secret = &HostSecret(std::array::from_fn(|at| at as u8));
+        let credentials = Credentials { host_nqn: "nqn.h", subsystem_nqn: "nqn.s", secret };
 
         let mut target = Authentication::new([7; HASH_BYTES]);
         for message in messages {
-            let _ = target.execute(&command(SEND), message, &connect, &secret);
-            let _ = target.execute(&command(RECEIVE), &[], &connect, &secret);
+            let _ = target.execute(&command(SEND), message, credentials);
+            let _ = target.execute(&command(RECEIVE), &[], credentials);
         }
-        let other = target.execute(&command(4), &[], &connect, &secret);
+        let other = target.execute(&command(4), &[], credentials);
         assert_eq!(other, Err(Status::AUTHENTICATION_REQUIRED));
         target
     }

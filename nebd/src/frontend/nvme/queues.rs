@@ -1,6 +1,8 @@
 //! The sockets of one process, and the controllers to which they belong. Each socket is one queue.
 
-use super::authentication::{AUTHENTICATION_REQUIRED, Authentication};
+use super::authentication::{
+    AUTHENTICATION_REQUIRED, Authentication, Credentials, is_command, is_negotiation,
+};
 use super::command::{Connect, Status};
 use super::connection::{Connection, Disconnect, Task};
 use super::controller::{Controller, View};
@@ -11,6 +13,7 @@ use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use rustix::event::epoll::EventFlags;
 use rustix::rand::GetRandomFlags;
+use spline_export::nvme::Subsystem;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, TcpStream};
@@ -35,6 +38,8 @@ pub(super) struct Queue {
     /// `None` before its Connect, and until its host has authenticated.
     controller: Option<u16>,
     unproven: Option<Box<Unproven>>,
+    /// That of a host which is connected already, and has got a new secret.
+    reauthentication: Option<Authentication>,
     /// The socket is watched for room.
     is_blocked: bool,
 }
@@ -104,8 +109,15 @@ impl Queues {
 
         self.next_token += 1;
         self.poller.add(socket.as_fd(), self.next_token, EventFlags::IN)?;
-        let queue =
-            Queue { socket, peer, connection, controller: None, unproven: None, is_blocked: false };
+        let queue = Queue {
+            socket,
+            peer,
+            connection,
+            controller: None,
+            unproven: None,
+            reauthentication: None,
+            is_blocked: false,
+        };
         self.all.insert(ConnectionId(self.next_token), queue);
         Ok(())
     }
@@ -191,7 +203,7 @@ impl Queues {
             self.authenticate(id, area, view, now)?;
         }
 
-        let Queue { connection, controller, peer, .. } = self.all.get_mut(&id)?;
+        let Queue { connection, controller, peer, reauthentication, .. } = self.all.get_mut(&id)?;
         let Some(controller) = controller.and_then(|id| self.controllers.get_mut(&id)) else {
             loop {
                 let task = connection.next_task(area)?;
@@ -206,6 +218,20 @@ impl Queues {
         while let Some(task) = connection.next_task(area) {
             controller.heard = now;
             match view {
+                View::Subsystem(subsystem, _) if is_command(&task.command) => {
+                    let host = &controller.host.nqn;
+                    let result = reauthenticate(reauthentication, &task, host, subsystem);
+                    connection.complete(task, result);
+
+                    // The host keeps its controller, as it would without this attempt.
+                    let ended = reauthentication.take_if(|it| it.verdict().is_some());
+                    if let Some(Err(why)) = ended.and_then(|it| it.verdict()) {
+                        self.failed_authentications += 1;
+                        tracing::warn!(
+                            %peer, host, reason = %why, "initiator has failed to authenticate again"
+                        );
+                    }
+                }
                 _ if connection.queue() == 0 => controller.execute(task, view, connection),
                 View::Subsystem(_, access)
                     if controller.is_ready() && controller.may_use(access) =>
@@ -275,13 +301,11 @@ impl Queues {
             return None;
         };
 
+        let credentials = Credentials { host_nqn: host, subsystem_nqn: &connect.subsystem, secret };
         while authentication.verdict() != Some(Ok(())) {
             let (task, was_open) =
                 (connection.next_task(area)?, authentication.verdict().is_none());
-            let sent =
-                task.data.as_ref().filter(|_| task.command.sends_data()).map(|it| it.to_vec());
-            let answer =
-                authentication.execute(&task.command, &sent.unwrap_or_default(), connect, secret);
+            let answer = authentication.execute(&task.command, &sent_data(&task), credentials);
             let result = answer.map(|bytes| task.fill(bytes)).map(|()| 0);
             connection.complete(task, result);
 
@@ -392,6 +416,30 @@ impl Queues {
         }
         has_room
     }
+}
+
+/// Executes a command of an authentication on a queue that has its controller.
+fn reauthenticate(
+    attempt: &mut Option<Authentication>,
+    task: &Task,
+    host_nqn: &str,
+    subsystem: &Subsystem,
+) -> Result<u64, Status> {
+    let secret = subsystem.secret_of(host_nqn).ok_or(Status::INVALID_OPCODE)?;
+    let sent = sent_data(task);
+    if is_negotiation(&sent) {
+        *attempt = Some(Authentication::new(random_challenge()?));
+    }
+
+    let credentials = Credentials { host_nqn, subsystem_nqn: &subsystem.nqn, secret };
+    let attempt = attempt.as_mut().ok_or(Status::SEQUENCE_ERROR)?;
+    task.fill(attempt.execute(&task.command, &sent, credentials)?);
+    Ok(0)
+}
+
+fn sent_data(task: &Task) -> Vec<u8> {
+    let sent = task.data.as_ref().filter(|_| task.command.sends_data());
+    sent.map(|data| data.to_vec()).unwrap_or_default()
 }
 
 fn random_challenge<const BYTES: usize>() -> Result<[u8; BYTES], Status> {

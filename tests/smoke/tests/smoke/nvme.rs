@@ -39,7 +39,55 @@ fn an_export_serves_its_hosts_and_only_them() -> anyhow::Result<()> {
     let _ = controller.io.socket.write_all(&late[100..]);
     until_closed(&mut controller.io.socket)?;
     assert_eq!(again.io.fetch(Command::io(2, 0, 512))?, [9; 512]);
-    Ok(())
+    given_secret(&cluster, &mut again)
+}
+
+/// A connected host gets a secret of its own, and may authenticate on its live queues.
+fn given_secret(
+    cluster: &Cluster,
+    Controller { admin, io }: &mut Controller,
+) -> anyhow::Result<()> {
+    const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh+KfiaR";
+    let file = cluster.dir().join("hostkey");
+    let allow = |kind: &str| {
+        std::fs::write(&file, format!("DHHC-1:{kind}:{KEY}:\n"))?;
+        let flag = format!("--secret-file={}", file.display());
+        cluster.spline(&["nvme", "allow", "vm", HOST, "--from", "127.0.0.0/8", &flag])
+    };
+    let refused = format!("{:#}", allow("03").expect_err("another kind"));
+    ensure!(refused.contains("gen-dhchap-key") && !refused.contains(KEY), "{refused}");
+    assert_eq!(allow("00")?["secret"], format!("DHHC-1:00:{KEY}:"));
+    let audit = cluster.run("audit")?.to_string();
+    ensure!(audit.contains("secret=given") && !audit.contains(KEY), "{audit}");
+
+    let mut negotiation = [0; 72];
+    negotiation[7..13].copy_from_slice(&[1, 1, 0, 1, 1, 1]);
+    let mut wrong_reply = [0; 48];
+    wrong_reply[..7].copy_from_slice(&[1, 2, 0, 0, 0, 0, 32]);
+    for queue in [admin, &mut *io] {
+        let mut challenges = Vec::new();
+        for _ in 0..2 {
+            challenges.push(authenticate(queue, &mut negotiation)?);
+            assert_eq!(authenticate(queue, &mut wrong_reply)?[..8], [0, 0xf1, 0, 0, 0, 0, 1, 1]);
+        }
+        ensure!(challenges[0].starts_with(&[1, 1]) && challenges[0] != challenges[1]);
+    }
+    io.fetch(Command::io(2, 0, 512)).map(drop)
+}
+
+/// Sends a message of an authentication, and fetches the answer.
+fn authenticate(queue: &mut Queue, message: &mut [u8]) -> anyhow::Result<Vec<u8>> {
+    let command = |kind: u32, bytes: usize| {
+        let mut command = Command::new(0x7f, &[0xe9 << 24, bytes as u32], bytes);
+        command.0[1] = kind;
+        command
+    };
+    queue.succeed(command(5, message.len()), message)?;
+
+    let mut answer = vec![0; 4096];
+    queue.submit(1, command(6, answer.len()), &[])?;
+    assert_eq!(queue.complete(&mut answer)?.status, 0);
+    Ok(answer)
 }
 
 fn commands(io: &mut Queue, byte: u8) -> anyhow::Result<()> {

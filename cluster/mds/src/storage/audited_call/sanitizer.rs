@@ -8,6 +8,7 @@ const TEXT_BYTES_MAX: usize = 400;
 const DETAILS_BYTES_MAX: usize = 1000;
 /// How a token begins.
 const TOKEN: &str = "spl1-";
+const NVME_SECRET: &str = "DHHC-1:";
 /// Stands for what is left out.
 const GAP: &str = "…";
 
@@ -68,6 +69,9 @@ fn without_secret(word: &str) -> String {
             .map_or_else(|| place.clone(), |(place, _)| format!("{place}?{GAP}"));
         return format!("{scheme}://{place}");
     }
+    if let Some((before, _)) = word.split_once(NVME_SECRET) {
+        return format!("{before}{NVME_SECRET}{GAP}");
+    }
     match word.split_once(TOKEN) {
         // Its first part is no secret, and has at least so many letters.
         Some((before, rest))
@@ -90,6 +94,7 @@ mod tests {
             "bad: url=s3://…@bucket/a?… x"
         );
         assert_eq!(value(&format!("spl1-{0}-{0}", "a".repeat(32))), "spl1-…");
+        assert_eq!(error("host=DHHC-1:00:AAECAwQF:"), "host=DHHC-1:…");
         for harmless in ["vm1@monday", "spl1-web-1", "s3://bucket/a"] {
             assert_eq!(value(harmless), harmless);
         }

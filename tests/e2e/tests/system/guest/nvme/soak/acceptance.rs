@@ -286,6 +286,20 @@ fn linux_proves_that_it_has_its_secret_also_after_a_failover() -> Result<()> {
         shell(&mut guest, &format!("{right}; await_both_paths"))?;
         shell(&mut guest, "mkfs.ext4 -q $disk; mount $disk /mnt; start_load")?;
 
+        // The reconnections below then need the new secret.
+        let lines = allow("--new-secret")?;
+        let secret = lines.split_whitespace().next_back().context("no secret")?;
+        let replace = format!(
+            "proofs() {{ dmesg | grep -c 'qid 0: authenticated with'; }}; before=$(proofs); \
+             for file in /sys/class/nvme/*/dhchap_secret; do printf %s {secret} >$file; done; \
+             await proofs $((before + 2))"
+        );
+        shell(&mut guest, &replace)?;
+        guest.wait_for_beats(BEATS)?;
+        for portal in &lab.portals {
+            ensure!(!portal.process.log()?.contains("authenticate again"));
+        }
+
         let reconnecting = ["nebd and listener killed", "planned move", "host killed"];
         for (name, fault) in FAULTS.iter().filter(|(name, _)| reconnecting.contains(name)) {
             let (portal, gateway) = lab.serving_host()?;
