@@ -562,6 +562,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'spline_mds_mirror_point_age_seconds{cluster="a",mirror="shop",role="standby"}', values: 10 10 4294967295x10}
+      - {series: 'spline_mds_mirror_interval_seconds{cluster="a",mirror="shop",role="standby"}', values: 10x12}
+    alert_rule_test:
+      - alertname: SplineMirrorLate
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, mirror: shop}
+            exp_annotations:
+              summary: "The recovery point of mirror shop is of unknown age"
+              runbook: monitoring.md#splinemirrorlate
+
+  - interval: 1m
+    input_series:
       - {series: 'spline_warning{cluster="a",kind="split_brain"}', values: 0 1x90}
     alert_rule_test:
       - {alertname: SplineClusterWarning, eval_time: 20m, exp_alerts: []}

@@ -245,7 +245,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The recovery point of mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} old"
+          summary: "The recovery point of mirror {{ $labels.mirror }} is {{ if gt $value 4e9 }}of unknown age{{ else }}{{ $value | humanizeDuration }} old{{ end }}"
           runbook: monitoring.md#splinemirrorlate
 
       - alert: SplineSplitBrain

@@ -1,7 +1,13 @@
 //! The wall clock. Commands carry its time, so that applying them needs none.
+//!
+//! It may be set at any time, and the next leader has another. So [`unix_ms`] is for dates that are
+//! only shown. A deadline in a row goes by a [`Reading`], and one that ends data also by
+//! [`Retentions`]. A duration within one process takes a monotonic clock.
 
 use nix::time::{ClockId, clock_gettime};
+use spline_process::clock::Moment;
 use spline_types::lock::Mutex;
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A larger step of the wall clock is a jump.
@@ -18,19 +24,17 @@ pub(crate) fn unix_ms() -> u64 {
 #[derive(Debug)]
 pub(crate) struct CheckedClock {
     reference: Mutex<Reference>,
-    /// The uptime when this server started.
-    started: Duration,
 }
 
 /// The time, in milliseconds since 1970. After a jump it is unknown which side of the jump is
 /// right.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reading {
-    /// For the question whether something has expired.
+    /// For the question whether data has expired.
     pub earliest_ms: u64,
     /// For the time from which something is kept.
     pub latest_ms: u64,
-    /// As if there were no jump. For the end of a new token, which must be neither early nor late.
+    /// As if there were no jump. For what must end neither early nor late, such as a token.
     pub steady_ms: u64,
     /// How long the jump is still doubted; `None` without a jump.
     pub doubted_for: Option<Duration>,
@@ -54,22 +58,63 @@ struct Reference {
 impl CheckedClock {
     /// Trusts the present time.
     pub(crate) fn start() -> Self {
-        let trusted = Sample::now();
-        Self {
-            reference: Mutex::new(Reference { trusted, jumped_at: None }),
-            started: trusted.uptime,
-        }
+        Self { reference: Mutex::new(Reference { trusted: Sample::now(), jumped_at: None }) }
     }
 
     /// The time now.
     pub(crate) fn read(&self) -> Reading {
         self.reference.lock().read(Sample::now())
     }
+}
 
-    /// Whether this server has itself seen so much time pass, or a day. A clock that was wrong at
-    /// its start can not be told from a long outage.
-    pub(crate) fn has_watched(&self, time: Duration) -> bool {
-        Sample::now().uptime.saturating_sub(self.started) >= time.min(DOUBT_TIME)
+/// How long a new leader waits before it ends data that is kept for `time`. A clock that is wrong
+/// from the start can not be told from a long outage.
+pub(crate) fn least_wait(time: Duration) -> Duration {
+    time.min(DOUBT_TIME)
+}
+
+/// Data that is kept for some time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Retained {
+    /// Tells it from all others, also from itself at an earlier time.
+    pub key: [u64; 2],
+    /// For how long in all.
+    pub time: Duration,
+    /// Until when, by the wall clock.
+    pub ends_ms: u64,
+}
+
+/// Counts for one leadership how long data has been kept, so that no wall clock shortens that.
+#[derive(Debug, Default)]
+pub(crate) struct Retentions(BTreeMap<[u64; 2], Watch>);
+
+#[derive(Clone, Copy, Debug)]
+struct Watch {
+    began: Moment,
+    /// What was left of the time then.
+    rest: Duration,
+    is_over: bool,
+}
+
+impl Retentions {
+    /// Looks at all that is kept, and forgets the rest. `date_ms` is the earliest time.
+    pub(crate) fn look(&mut self, all: &[Retained], date_ms: u64, now: Moment) {
+        let before = std::mem::take(&mut self.0);
+        for &Retained { key, time, ends_ms } in all {
+            let by_date = Duration::from_millis(ends_ms.saturating_sub(date_ms));
+            let (began, rest) = match before.get(&key) {
+                Some(watch) => (watch.began, watch.rest),
+                None => (now, by_date.clamp(least_wait(time), time)),
+            };
+            // After the whole time, an end that still lies ahead came from a wrong clock.
+            let needed = if by_date.is_zero() { rest } else { time };
+            self.0.insert(key, Watch { began, rest, is_over: now.since(began) >= needed });
+        }
+    }
+
+    /// Whether its time was over at the last look.
+    pub(crate) fn is_over(&self, key: [u64; 2]) -> bool {
+        self.0.get(&key).is_some_and(|watch| watch.is_over)
     }
 }
 
@@ -130,6 +175,35 @@ mod tests {
         assert_eq!(read(&mut clock, 1, 2 * START_S), [START_S + 1, 2 * START_S]);
         assert_eq!(read(&mut clock, 2, 5), [5, START_S + 2]);
         assert_eq!(read(&mut clock, 3, START_S + 30), [START_S + 30; 2]);
+    }
+
+    /// Data is kept for 7 days, until day 107. A new leader looks once a day, and its clock shows
+    /// these days. Returns after how many days the time is over.
+    fn days_kept(mut date_on: impl FnMut(u64) -> u64) -> Option<u64> {
+        let time = Duration::from_secs(7 * DAY_S);
+        let kept = [Retained { key: [1, 1], time, ends_ms: 107 * DAY_S * 1000 }];
+        let (mut retentions, start) = (Retentions::default(), Moment::now());
+        (0..1000).find(|day| {
+            let now = start + Duration::from_secs(day * DAY_S);
+            retentions.look(&kept, date_on(*day) * DAY_S * 1000, now);
+            retentions.is_over([1, 1])
+        })
+    }
+
+    #[test]
+    fn no_step_of_the_clock_shortens_or_prolongs_the_time_for_which_data_is_kept() {
+        assert_eq!(days_kept(|day| 100 + day), Some(7));
+        assert_eq!(days_kept(|day| if day < 2 { 100 + day } else { 500 + day }), Some(7));
+        assert_eq!(days_kept(|day| if day < 2 { 100 + day } else { day }), Some(7));
+    }
+
+    #[test]
+    fn a_new_leader_keeps_data_for_at_least_a_day_and_at_most_its_whole_time() {
+        assert_eq!(days_kept(|day| 104 + day), Some(3));
+        assert_eq!(days_kept(|day| 500 + day), Some(1));
+        assert_eq!(days_kept(|day| day), Some(7));
+        let corrected = |day| if day == 0 { 500 } else { 104 + day };
+        assert_eq!(days_kept(corrected), Some(3));
     }
 
     #[test]

@@ -71,9 +71,12 @@ impl Condition {
     pub(crate) fn warn_of_clock(&mut self, clock: Reading) {
         let Some(left) = clock.doubted_for else { return };
         let text = format!(
-            "the clock of the metadata leader has jumped by {} s; the trash and tokens expire by \
-             the earlier time for another {} min: correct the clock, or restart that metadata \
-             server if its clock is right now",
+            "the clock of the metadata leader has jumped by {} s; for another {} min, tokens and \
+             maintenance go by the time before the jump, and schedules and the deletions of tiers \
+             wait for both times; new snapshots, backups, tasks and audit entries get the new \
+             date; the trash and the ages of mirrors are not affected: if the clock is wrong, \
+             correct it, and do not restart that server before; if it is right, wait, or restart \
+             that server",
             (clock.latest_ms - clock.earliest_ms) / 1000,
             left.as_secs() / 60
         );

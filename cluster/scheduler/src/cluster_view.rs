@@ -208,7 +208,7 @@ impl ServerView {
             spare: topology.last_report(id).map_or(0, |report| report.spare),
             missed_by: topology.missed_by(id, now),
             is_draining: server.draining,
-            is_maintained: server.maintained_until_ms > now_ms,
+            is_maintained: !server.maintenance_left(now_ms).is_zero(),
             is_old: topology.newest_level(id) < Level::MANAGED,
         }
     }

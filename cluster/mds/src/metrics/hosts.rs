@@ -50,7 +50,7 @@ impl HostMetrics {
                 .set(rows().filter(|row| row.state() == state).count() as i64);
         }
         let oldest = rows().filter_map(|row| Some(row.current.as_ref()?.signing.at_ms)).min();
-        self.oldest_key.set(oldest.map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000) as i64);
+        self.oldest_key.set(oldest.map_or(0, |at_ms| now_ms.abs_diff(at_ms) / 1000) as i64);
         self.has_key.set(has_key.into());
     }
 }

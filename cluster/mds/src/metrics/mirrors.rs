@@ -25,6 +25,11 @@ pub(crate) struct MirrorLevels {
     pub unsent_bytes: u64,
 }
 
+impl MirrorLevels {
+    /// Stands for an age that is unknown. It is older than any point, so that alerts fire.
+    pub(crate) const UNKNOWN_AGE: Duration = Duration::from_secs(u32::MAX as u64);
+}
+
 /// What decides which series a mirror has.
 #[derive(Debug, PartialEq, Eq)]
 struct Series {

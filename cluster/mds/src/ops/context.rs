@@ -4,7 +4,7 @@
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
 //! reports of hosts, portals, gateways, placements of file systems, mirrors.
 
-use crate::clock::CheckedClock;
+use crate::clock::{CheckedClock, Retentions, least_wait};
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::soft_state::file_placements::FilePlacements;
@@ -17,6 +17,7 @@ use crate::ops::soft_state::takeover_leases::Waiters;
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use crate::storage::meta_log::{MetaLog, Revision};
 use spline_metadata::refusal::Refusal;
+use spline_process::clock::Moment;
 use spline_scheduler::topology::Topology;
 use spline_types::lock::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,8 +62,14 @@ pub(crate) struct Context {
     pub config: Config,
     /// The metrics.
     pub metrics: Metrics,
-    /// The clock by which the trash and tokens expire. It outlasts a leadership.
+    /// The clock of the deadlines in rows. It outlasts a leadership.
     pub clock: Arc<CheckedClock>,
+    /// When the leadership began.
+    began: Moment,
+    /// Of the volumes in the trash. Its lock comes last.
+    pub trash_retentions: Mutex<Retentions>,
+    /// Of the tiers of deleted file systems, likewise.
+    pub tier_retentions: Mutex<Retentions>,
     /// The inventory after a restore, and the catalogue.
     pub recovery: crate::ops::soft_state::recovery_progress::Recovery,
     leases: Mutex<Leases>,
@@ -106,6 +113,9 @@ impl Context {
             config,
             metrics,
             clock,
+            began: Moment::now(),
+            trash_retentions: Default::default(),
+            tier_retentions: Default::default(),
             recovery: Default::default(),
             leases,
             topology,
@@ -120,6 +130,11 @@ impl Context {
             mirrors: Mutex::new(MirrorRegistry::new(now)),
             freshness,
         }
+    }
+
+    /// Whether this leader may end data that is kept for so many seconds, going by its date.
+    pub(crate) fn has_watched(&self, seconds: u64) -> bool {
+        self.began.elapsed() >= least_wait(Duration::from_secs(seconds))
     }
 
     /// Compares the state with `revision`, which a caller has seen. If that is newer, this server

@@ -62,7 +62,7 @@ pub(crate) struct Scene<'a> {
     pub config: &'a Config,
     /// The moment.
     pub now: Instant,
-    /// The same by the wall clock, milliseconds since 1970.
+    /// The same by the wall clock without its jumps, milliseconds since 1970.
     pub now_ms: u64,
 }
 
@@ -81,11 +81,7 @@ impl Scene<'_> {
 
     /// The rest of a chunkserver's maintenance; zero if it has none.
     pub(crate) fn maintained_for(&self, id: ChunkserverId) -> Duration {
-        Duration::from_millis(
-            self.state
-                .chunkserver(id)
-                .map_or(0, |server| server.maintained_until_ms.saturating_sub(self.now_ms)),
-        )
+        self.state.chunkserver(id).map_or(Duration::ZERO, |it| it.maintenance_left(self.now_ms))
     }
 }
 

@@ -127,7 +127,7 @@ pub(crate) async fn add_link(
         return Err(Refusal::invalid(why));
     }
 
-    let created_ms = context.clock.read().earliest_ms;
+    let Reading { earliest_ms: created_ms, steady_ms, .. } = context.clock.read();
     let link = Token {
         name: format!("console:{user}"),
         purpose: Purpose::Link,
@@ -135,7 +135,7 @@ pub(crate) async fn add_link(
         prefix: String::new(),
         tenant: TenantId::OPERATOR,
         created_ms,
-        expires_ms: Some(after(created_ms, valid)),
+        expires_ms: Some(after(steady_ms, valid)),
     };
     log(context, TokenCommand::Add(code, link.clone())).await.map(|()| link)
 }
@@ -149,7 +149,7 @@ pub(crate) async fn redeem(
     code: TokenHash,
     hash: TokenHash,
 ) -> Result<Token, Refusal> {
-    let now_ms = context.clock.read().earliest_ms;
+    let now_ms = context.clock.read().steady_ms;
     // A wrong code must not cost an entry of the log.
     let link = context.meta_log.read(|state| state.link(&code, now_ms).cloned()).await??;
 

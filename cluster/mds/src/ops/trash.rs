@@ -2,7 +2,7 @@
 //!
 //! Called by [`crate::service`] and [`crate::ops::background`]. Must never know: generated types.
 
-use crate::clock::unix_ms;
+use crate::clock::Retained;
 use crate::ops::audit;
 use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;
@@ -13,6 +13,7 @@ use spline_metadata::command::Command;
 use spline_metadata::command::pools::TrashCommand;
 use spline_metadata::refusal::Refusal;
 use spline_metadata::trash::not_in_trash;
+use spline_process::clock::Moment;
 use spline_scheduler::trash_purge::{self, Pass};
 use spline_types::space::BACKGROUND_PERCENT;
 use spline_types::{PoolName, VolumeId, VolumeName};
@@ -156,19 +157,25 @@ impl Trash {
     }
 
     async fn expire(&self) -> Result<(), Refusal> {
-        let now_ms = self.context.clock.read().earliest_ms;
-        let due: Vec<_> = self.context.meta_log.peek(|state| {
-            let due = state.trash().filter(|(_, trashed)| {
-                let kept_ms = trashed.expires_ms.saturating_sub(trashed.deleted_ms);
-                trashed.expires_ms <= now_ms
-                    && self.context.clock.has_watched(Duration::from_millis(kept_ms))
-            });
-            due.map(|(volume, _)| volume.id).take(BATCH_MAX).collect()
+        let mut kept = self.context.meta_log.peek(|state| {
+            Vec::from_iter(state.trash().map(|(volume, trashed)| Retained {
+                key: [volume.id.get(), trashed.deleted_ms],
+                time: Duration::from_millis(trashed.expires_ms.saturating_sub(trashed.deleted_ms)),
+                ends_ms: trashed.expires_ms,
+            }))
         });
+        let date_ms = self.context.clock.read().earliest_ms;
+        {
+            let mut retentions = self.context.trash_retentions.lock();
+            retentions.look(&kept, date_ms, Moment::now());
+            kept.retain(|it| retentions.is_over(it.key));
+        }
+        kept.truncate(BATCH_MAX);
 
-        if !due.is_empty() {
+        if let Some(ends_ms) = kept.iter().map(|it| it.ends_ms).max() {
+            let due = Vec::from_iter(kept.iter().map(|it| VolumeId::new(it.key[0])));
             let names = self.names_of(&due);
-            self.log(TrashCommand::Expire(due, now_ms)).await?;
+            self.log(TrashCommand::Expire(due, ends_ms)).await?;
             self.note("time", &names);
         }
         Ok(())
@@ -200,7 +207,7 @@ impl Trash {
 
         for (id, name) in self.names_of(&victims) {
             let details = [("name", name.as_str()), ("id", &id.to_string())];
-            let purge = self.log(TrashCommand::PurgeEarly(id, unix_ms()));
+            let purge = self.log(TrashCommand::PurgeEarly(id, context.clock.read().steady_ms));
             audit::unasked(context, "(space)", "trash.purge", &details, purge).await?;
             context.metrics.pools.purged("space", 1);
             tracing::warn!(

@@ -5,7 +5,6 @@ use super::routes::Routes;
 use super::scope::{ensure_readable, own_id, source_name};
 use super::snapshots::{id, snapshot};
 use super::{keys, millis};
-use crate::clock::unix_ms;
 use crate::ops::leadership::Leadership;
 use crate::ops::snapshot::{Hold, Orders, Reader, SessionEra, SnapshotInfo, if_found};
 use crate::ops::soft_state::mirror_registry::Quiet;
@@ -13,6 +12,7 @@ use spline_metadata::MetaState;
 use spline_metadata::record::snapshots::{Layer, Order, SnapshotId};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::snapshots::LayerLocation;
+use spline_process::clock::Moment;
 use spline_rpc::mds as pb;
 use spline_types::{CopysetId, Epoch, Era, Level, SegmentIndex, VolumeId};
 
@@ -122,7 +122,8 @@ fn note_quiet(leadership: &Leadership, sessions: &[pb::SessionEra]) {
         for session in sessions {
             let (volume, epoch) = (VolumeId::new(session.volume_id), Epoch::new(session.epoch));
             if state.mirrors().of_volume(volume).is_some() {
-                let quiet = Quiet { epoch, since: Era::new(session.quiet_since), at_ms: unix_ms() };
+                let quiet =
+                    Quiet { epoch, since: Era::new(session.quiet_since), at: Moment::now() };
                 leadership.context.mirrors().note_quiet(volume, quiet);
             }
         }

@@ -1,8 +1,8 @@
 //! The service `Disks`: operators drain, maintain and remove chunkservers.
 
 use super::cluster::{admission, process};
+use super::millis;
 use super::routes::{Call, Routes};
-use crate::clock::unix_ms;
 use crate::ops::chunkservers::admission::{OldCopy, Process};
 use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
 use crate::ops::hosts;
@@ -99,14 +99,14 @@ async fn execute(
 }
 
 fn reply(disks: Disks) -> pb::DisksReply {
-    let disk = |Disk { row, host, state, replicas, bytes, leads }| pb::DiskState {
+    let disk = |Disk { row, host, state, replicas, bytes, leads, maintenance }| pb::DiskState {
         id: row.id.get(),
         address: row.address.unwrap_or_default(),
         zone: row.zone,
         host,
         state: state.name().to_owned(),
         draining: row.draining,
-        maintenance_left_ms: row.maintained_until_ms.saturating_sub(unix_ms()),
+        maintenance_left_ms: millis(maintenance),
         replicas: replicas as u32,
         bytes,
         leads: leads as u32,

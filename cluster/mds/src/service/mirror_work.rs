@@ -17,6 +17,7 @@ use spline_metadata::command::mirrors::Round;
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Point, PointId, Position, Role, Side};
 use spline_metadata::refusal::Refusal;
+use spline_process::clock::Moment;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::meet_reply;
 use spline_trust::Policy;
@@ -24,6 +25,9 @@ use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, VolumeKind};
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
+
+/// The age of a round that an earlier leader has cut. Older builds take it for very old.
+const UNKNOWN_AGE_MS: u64 = u64::MAX;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -100,12 +104,18 @@ async fn receive(
         has_base: told.has_base,
         cut_ms: unix_ms().saturating_sub(told.age_ms),
     };
+    let heard = Moment::now();
     rounds::receive(&leadership.context, &at, round, &told.sizes).await?;
 
     leadership.context.meta_log.peek(|state| {
         let mirror = at.find(state)?;
         let receiving = mirror.receiving.filter(|it| it.attempt == round.attempt);
         let receiving = receiving.ok_or_else(|| Refusal::conflict("another attempt has begun"))?;
+        if told.age_ms != UNKNOWN_AGE_MS {
+            let age = Duration::from_millis(told.age_ms);
+            leadership.context.mirrors().of(at.id).note_age(mirror, round.id, age, heard);
+        }
+
         let Position { volume, offset } = receiving.position;
         Ok(pb::ReceiveReply {
             position: Some(pb::MirrorPosition { volume, offset }),
@@ -195,7 +205,7 @@ fn meet_reply(
     mirror: &Mirror,
     peer: Option<&SideReport>,
 ) -> pb::MeetReply {
-    let report = context.mirrors().report(state, mirror, Instant::now(), unix_ms());
+    let report = context.mirrors().report(state, mirror, Instant::now(), Moment::now());
     let side = state.side_of(mirror);
     let own = pb::MirrorSide {
         role: side.role.name().to_owned(),
@@ -217,7 +227,9 @@ fn meet_reply(
             Step::Wait => return None,
             Step::Offer => meet_reply::Step::Offer(offer(state, mirror)),
             Step::Cut => meet_reply::Step::Cut(pb::MirrorDone {}),
-            Step::Send => meet_reply::Step::Round(round(state, mirror, peer?.side?.point)?),
+            Step::Send => {
+                meet_reply::Step::Round(round(context, state, mirror, peer?.side?.point)?)
+            }
             Step::Verify => meet_reply::Step::Verify(pb::MirrorDone {}),
         })
     });
@@ -247,15 +259,21 @@ fn volumes(state: &MetaState, mirror: &Mirror) -> Vec<pb::MirrorVolume> {
     state.volumes_in(mirror).enumerate().map(message).collect()
 }
 
-fn round(state: &MetaState, mirror: &Mirror, seen: Option<PointId>) -> Option<pb::MirrorRound> {
+fn round(
+    context: &Context,
+    state: &MetaState,
+    mirror: &Mirror,
+    seen: Option<PointId>,
+) -> Option<pb::MirrorRound> {
     let pending = state.sendable(mirror)?;
+    let age = pending.id.and_then(|id| context.mirrors().of(mirror.id).age_of(id, Moment::now()));
     let sizes = mirror.snapshots(pending).map(|id| Some(state.snapshots().get(id)?.size));
     Some(pb::MirrorRound {
         id: number(pending.id),
         generation: mirror.generation,
         standby_point: number(seen),
         has_base: seen.is_some() && state.side_of(mirror).point == seen,
-        age_ms: unix_ms().saturating_sub(pending.cut_ms),
+        age_ms: age.map_or(UNKNOWN_AGE_MS, millis),
         sizes: sizes.collect::<Option<_>>()?,
     })
 }

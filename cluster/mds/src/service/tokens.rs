@@ -32,7 +32,7 @@ impl Service {
         let context = &self.leadership().await?.context;
         let found = context.meta_log.read(find).await.map_err(status_of)?;
         let Some(Token { name, purpose, role, prefix, tenant, .. }) =
-            found.filter(|token| token.is_valid(context.clock.read().earliest_ms))
+            found.filter(|token| token.is_valid(context.clock.read().steady_ms))
         else {
             return Err(Status::unauthenticated("the token is unknown, removed or has expired"));
         };
@@ -56,7 +56,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list(leadership: &Leadership, _: pb::ListTokensRequest) -> Result<pb::TokenList, Refusal> {
-    let now_ms = leadership.context.clock.read().earliest_ms;
+    let now_ms = leadership.context.clock.read().steady_ms;
     let all = |state: &MetaState| {
         let valid = state.tokens().values().filter(|token| token.is_valid(now_ms));
         let mut tokens = Vec::from_iter(valid.map(|token| with_tenant(state, token)));
@@ -87,7 +87,7 @@ async fn check(
     asked: pb::CheckTokensRequest,
 ) -> Result<pb::TokenList, Refusal> {
     let texts = asked.hashes;
-    let now_ms = leadership.context.clock.read().earliest_ms;
+    let now_ms = leadership.context.clock.read().steady_ms;
     if texts.len() > CHECKED_MAX {
         let why = format!("check at most {CHECKED_MAX} at once: count={}", texts.len());
         return Err(Refusal::invalid(why));

@@ -6,8 +6,21 @@ use crate::record::Chunkserver;
 use spline_types::ChunkserverId;
 use spline_types::ordered::map_of;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Longest maintenance. Data has a replica less meanwhile, so a longer absence needs a drain.
+pub const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
+/// By so much the clock that has begun a maintenance may have been ahead.
+const SKEW_MAX: Duration = Duration::from_hours(1);
 
 impl Chunkserver {
+    /// The rest of its maintenance; zero if it has none. An end that is too far away came from a
+    /// wrong clock, and must not hold up rebuilds until then.
+    pub fn maintenance_left(&self, now_ms: u64) -> Duration {
+        let left = Duration::from_millis(self.maintained_until_ms.saturating_sub(now_ms));
+        if left > MAINTENANCE_MAX + SKEW_MAX { Duration::ZERO } else { left }
+    }
+
     /// The host in its address, if it has an address.
     pub fn address_host(&self) -> Option<&str> {
         self.address.as_deref().map(host_of)
@@ -34,7 +47,7 @@ impl MetaState {
 
     /// The names and IP addresses of the hosts whose chunkservers are all in maintenance.
     pub fn maintained_hosts(&self, now_ms: u64) -> BTreeSet<String> {
-        let is_maintained = |server: &Chunkserver| server.maintained_until_ms > now_ms;
+        let is_maintained = |server: &Chunkserver| !server.maintenance_left(now_ms).is_zero();
         if !self.chunkservers().any(is_maintained) {
             return BTreeSet::new();
         }

@@ -4,7 +4,6 @@
 //! never know: generated types.
 
 use super::Cluster;
-use crate::clock::unix_ms;
 use crate::config::Config;
 use spline_metadata::MetaState;
 use spline_metadata::command::replicas::Decision;
@@ -12,13 +11,11 @@ use spline_metadata::command::{Command, Members};
 use spline_metadata::pools::PoolTable;
 use spline_metadata::record::Chunkserver;
 use spline_metadata::refusal::Refusal;
+use spline_metadata::replicas::hosts::MAINTENANCE_MAX;
 use spline_scheduler::topology::{ServerState, Topology};
 use spline_scheduler::{Limits, View, leader_balance, removal_safety};
 use spline_types::ChunkserverId;
 use std::time::{Duration, Instant};
-
-/// Longest maintenance. Data has a replica less meanwhile, so a longer absence needs a drain.
-const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
 
 /// What an operator wants for some chunkservers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +50,8 @@ pub(crate) struct Disk {
     pub bytes: u64,
     /// Copysets that it leads.
     pub leads: usize,
+    /// The rest of its maintenance.
+    pub maintenance: Duration,
 }
 
 /// Some chunkservers at one moment.
@@ -88,6 +87,7 @@ impl Cluster {
                 None => state.chunkservers().map(|server| server.id).collect(),
             };
             let view = self.view(state, Instant::now());
+            let now_ms = self.context.clock.read().steady_ms;
             let disk = |id: &ChunkserverId| {
                 let held =
                     || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
@@ -98,11 +98,12 @@ impl Cluster {
                     replicas: held().count(),
                     bytes: held().map(|copyset| copyset.bytes).fold(0, u64::saturating_add),
                     leads: held().filter(|copyset| copyset.leader == Some(*id)).count(),
+                    maintenance: state.chunkserver(*id)?.maintenance_left(now_ms),
                 })
             };
             let disks = Vec::from_iter(ids.iter().filter_map(disk));
 
-            let mut hosts = state.maintained_hosts(unix_ms());
+            let mut hosts = state.maintained_hosts(now_ms);
             hosts.retain(|host| {
                 disks.iter().any(|it| it.host == *host || it.row.address_host() == Some(host))
             });
@@ -139,7 +140,8 @@ impl Cluster {
                 state.require_managed("this command")?;
             }
             let view = self.view(state, Instant::now());
-            commands(action, &ids, &view, state.pools(), &self.context.config)
+            let now_ms = self.context.clock.read().steady_ms;
+            commands(action, &ids, &view, state.pools(), &self.context.config, now_ms)
         })?;
 
         if action == (DiskAction::Lose { force: false }) {
@@ -209,6 +211,7 @@ fn commands(
     view: &View,
     pools: &PoolTable,
     config: &Config,
+    now_ms: u64,
 ) -> Result<Vec<Command>, Refusal> {
     let chunkservers = Members(ids.to_vec());
     let decision = match action {
@@ -252,7 +255,6 @@ fn commands(
         }
         DiskAction::Maintain(time) => {
             removal_safety::may_maintain(view, ids).map_err(Refusal::precondition)?;
-            let now_ms = unix_ms();
             Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + time.as_millis() as u64 }
         }
     };

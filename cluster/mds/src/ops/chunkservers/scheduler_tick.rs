@@ -3,7 +3,6 @@
 //! Called by [`crate::ops::background`] while this server leads. Must never know: generated types.
 
 use super::Cluster;
-use crate::clock::unix_ms;
 use crate::ops::file_systems;
 use futures_util::future::join_all;
 use spline_metadata::MetaState;
@@ -61,7 +60,7 @@ impl Cluster {
     /// The view for the schedulers. Locks the topology.
     pub(super) fn view(&self, state: &MetaState, now: Instant) -> View {
         let topology = self.context.topology();
-        let mut view = View::of(state, &topology, now, unix_ms());
+        let mut view = View::of(state, &topology, now, self.context.clock.read().steady_ms);
         self.plans.memory().complete(&mut view, |copyset| topology.copied(copyset), now);
         view
     }
@@ -78,7 +77,8 @@ impl Cluster {
 
         self.context.topology().set_obstacles(obstacles.clone());
         self.plans.memory().obstacles = obstacles;
-        let observations = self.context.meta_log.peek(|state| observations(state, view, unix_ms()));
+        let now_ms = self.context.clock.read().steady_ms;
+        let observations = self.context.meta_log.peek(|state| observations(state, view, now_ms));
         if !observations.is_empty()
             && let Err(refusal) =
                 self.context.meta_log.propose(Command::Place(Decision::Observe(observations))).await

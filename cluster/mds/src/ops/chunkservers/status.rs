@@ -268,7 +268,7 @@ impl Cluster {
             topology,
             config: &self.context.config,
             now: Instant::now(),
-            now_ms: unix_ms(),
+            now_ms: self.context.clock.read().steady_ms,
         }
     }
 
@@ -284,7 +284,7 @@ impl Cluster {
         condition.warn_of_stalls(scene.state, &self.context.worker_registry(), scene.now);
         condition.warn_of_hosts(
             &View { state: scene.state, reports: &self.context.reports(), now: scene.now },
-            scene.now_ms,
+            self.context.clock.read().latest_ms,
         );
         condition.warn_of_exports(scene.state, &self.context.portals(), scene.now);
         condition.warn_of_keys(&self.context, scene.state, scene.now);
@@ -315,11 +315,11 @@ fn pool_levels(space: &Space) -> PoolLevels {
 fn mirror_levels(context: &Context, state: &MetaState) -> Vec<MirrorLevels> {
     let levels = |mirror| {
         let info = MirrorInfo::of(state, &mut context.mirrors(), mirror, Instant::now(), unix_ms());
-        let MirrorInfo { row, point_age, every, unsent_bytes, .. } = info;
+        let MirrorInfo { row, point_age, point_ms, every, unsent_bytes, .. } = info;
         MirrorLevels {
             name: row.name.to_string(),
             role: row.role.name(),
-            point_age,
+            point_age: point_ms.map(|_| point_age.unwrap_or(MirrorLevels::UNKNOWN_AGE)),
             every,
             unsent_bytes,
         }

@@ -3,6 +3,7 @@
 use crate::ops::soft_state::mirror_registry::{MirrorRegistry, SideReport};
 use spline_metadata::MetaState;
 use spline_metadata::record::mirrors::{Mirror, Pause, Role};
+use spline_process::clock::Moment;
 use spline_types::VolumeName;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,12 @@ pub(crate) struct MirrorInfo {
     pub every: Duration,
     /// One word, for programs.
     pub state: &'static str,
+    /// `None` without a point, or if its age is unknown.
     pub point_age: Option<Duration>,
+    /// When its point was cut, by this site's wall clock; 0 if unknown. `None` without a point.
+    pub point_ms: Option<u64>,
+    /// Says how old its point is, to follow the mirror's name.
+    pub point_summary: String,
     pub unsent_bytes: u64,
     /// What an operator should solve, with the remedy.
     pub problem: Option<String>,
@@ -33,7 +39,8 @@ impl MirrorInfo {
         now: Instant,
         now_ms: u64,
     ) -> Self {
-        let own = registry.report(state, mirror, now, now_ms);
+        let own = registry.report(state, mirror, now, Moment::now());
+        let point_ms = state.whole_point(mirror).map(|point| point.cut_ms);
         let peer = registry.peer(mirror.id, now).cloned();
         let sender = if mirror.role == Role::Standby { peer.as_ref() } else { Some(&own) };
         let mut info = Self {
@@ -41,6 +48,8 @@ impl MirrorInfo {
             every: state.interval_of(mirror),
             state: state_of(state, mirror),
             point_age: own.point_age,
+            point_ms,
+            point_summary: summary_of_point(own.point_age, point_ms, now_ms),
             unsent_bytes: sender.map_or(0, |it| it.unsent_bytes),
             problem: None,
             row: mirror.clone(),
@@ -54,7 +63,7 @@ impl MirrorInfo {
             .or_else(|| Some(own.problem).filter(|it| !it.is_empty()))
             .or_else(|| info.of_peer())
             .or_else(|| silence.then(|| format!("site {site} does not answer")))
-            .or_else(|| info.of_point());
+            .or_else(|| info.of_point(registry.has_led_for(LATE_MIN, now)));
 
         if let Some((problem, way_back)) = info.problem.as_ref().zip(info.way_back()) {
             info.problem = Some(format!("{problem}; {way_back}"));
@@ -132,20 +141,21 @@ impl MirrorInfo {
         }
     }
 
-    fn of_point(&self) -> Option<String> {
+    /// A point of unknown age is late once this leader has had the time for a round.
+    fn of_point(&self, is_unknown_late: bool) -> Option<String> {
         let Mirror { name, pause, verification, point, .. } = &self.row;
         if verification.differing_bytes > 0 && point.as_ref().is_some_and(|it| it.id.is_none()) {
             return Some("a verification has found differences, which this round repairs".into());
         }
 
-        if self.point_age.is_none() && self.row.role == Role::Standby && self.state != "first_copy"
-        {
+        if self.point_ms.is_none() && self.row.role == Role::Standby && self.state != "first_copy" {
             return Some(
                 "its volumes are no cut of the primary until the next round has ended".into(),
             );
         }
 
-        self.point_age.filter(|age| *age > LATE_MIN.max(self.every * LATE_INTERVALS))?;
+        let limit = LATE_MIN.max(self.every * LATE_INTERVALS);
+        self.point_ms.filter(|_| self.point_age.map_or(is_unknown_late, |age| age > limit))?;
         Some(match pause {
             Some(_) => format!("it is paused; to go on, run spline mirror resume {name}"),
             None if verification.is_due => {
@@ -158,6 +168,18 @@ impl MirrorInfo {
     }
 }
 
+fn summary_of_point(age: Option<Duration>, point_ms: Option<u64>, now_ms: u64) -> String {
+    match (age, point_ms) {
+        (Some(age), _) => format!("has a recovery point of {} s ago", age.as_secs()),
+        (None, Some(cut_ms)) if (1..=now_ms).contains(&cut_ms) => format!(
+            "has a recovery point of unknown age, cut {} s ago if the clock was and is right",
+            (now_ms - cut_ms) / 1000
+        ),
+        (None, Some(_)) => "has a recovery point of unknown age".to_owned(),
+        (None, None) => "has no recovery point".to_owned(),
+    }
+}
+
 fn state_of(state: &MetaState, mirror: &Mirror) -> &'static str {
     match mirror.pause {
         _ if mirror.split.is_some() => "split_brain",
@@ -167,5 +189,32 @@ fn state_of(state: &MetaState, mirror: &Mirror) -> &'static str {
         None if !mirror.is_paired => "pairing",
         None if mirror.point.is_none() || state.is_unfilled(mirror) => "first_copy",
         None => "mirroring",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_metadata::record::mirrors::{Content, MirrorId, Point, PointId, ShortName};
+    use std::num::NonZeroU64;
+
+    #[test]
+    fn a_point_that_an_earlier_leader_has_cut_never_looks_fresh() {
+        const CUT_MS: u64 = 3_600_000;
+        let [name, site] = ["shop", "b"].map(|it| it.parse::<ShortName>().expect("a name"));
+        let id = Some(PointId(NonZeroU64::MIN));
+        let mirror = Mirror {
+            point: Some(Point { id, ..Point::local(Content::Whole, CUT_MS) }),
+            ..Mirror::new(MirrorId(1), name, site, Role::Primary, 0)
+        };
+        let (state, start) = (MetaState::default(), Instant::now());
+        let mut registry = MirrorRegistry::new(start);
+
+        for (now_ms, end) in [(0, "unknown age"), (CUT_MS + 5000, "and is right")] {
+            let info = MirrorInfo::of(&state, &mut registry, &mirror, start, now_ms);
+            assert_eq!((info.point_age, info.point_ms), (None, Some(CUT_MS)));
+            assert!(info.point_summary.ends_with(end), "{}", info.point_summary);
+            assert!(info.of_point(false).is_none() && info.of_point(true).is_some());
+        }
     }
 }

@@ -45,7 +45,7 @@ impl Condition {
         }
 
         if let Some(EarlyPurge { name, at_ms }) = &pool.purged
-            && let ago = Duration::from_millis(now_ms.saturating_sub(*at_ms))
+            && let ago = Duration::from_millis(now_ms.abs_diff(*at_ms))
             && ago < PURGE_SHOWN_FOR
         {
             let text = format!(

@@ -535,6 +535,17 @@ fn a_server_in_maintenance_may_be_down_until_that_ends() {
 }
 
 #[test]
+fn a_maintenance_from_a_clock_that_was_far_ahead_holds_up_no_rebuild() {
+    let mut lab = Lab::new();
+    let (chunkservers, now_ms) = (Members(vec![id(3)]), 2 * START_MS);
+    lab.decide(Decision::Maintain { chunkservers, now_ms, until_ms: now_ms + 720_000 });
+
+    let later = lab.start + Duration::from_mins(12);
+    lab.hear_all(&[1, 2, 4], later);
+    lab.says(later, "wait to be rebuilt");
+}
+
+#[test]
 fn a_drain_has_the_bytes_of_its_replicas_left() {
     let mut lab = Lab::new();
     lab.decide(Decision::Drain(Members(vec![id(3)])));

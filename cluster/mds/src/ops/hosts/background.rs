@@ -154,7 +154,9 @@ impl Hosts {
 
         let grace = (context.config.lease * GRACE_LEASES).clamp(GRACE.0, GRACE.1);
         for command in context.meta_log.peek(|state| {
-            trust_plan::due(state, &mut context.reports(), grace, Instant::now(), unix_ms())
+            // A clock that is set back must not keep the cluster open.
+            let now_ms = context.clock.read().latest_ms;
+            trust_plan::due(state, &mut context.reports(), grace, Instant::now(), now_ms)
         }) {
             let news = match &command {
                 HostCommand::Expire(_) => {

@@ -83,7 +83,7 @@ impl Hosts {
         }
 
         // Checked before the log does, so that strangers write nothing.
-        let now_ms = context.clock.read().earliest_ms;
+        let now_ms = context.clock.read().steady_ms;
         let invited = context.meta_log.peek(|state| {
             state.register().invited(token.secret.hash(), Some(key), now_ms).cloned()
         });

@@ -301,8 +301,8 @@ impl Hosts {
         self.prepare(context).await?;
         let networks = if networks.is_empty() { Plain::everybody().networks } else { networks };
         context.meta_log.peek(|state| confined_roles::check_opening(state, &networks))?;
-        let until_ms =
-            time.map(|time| unix_ms().saturating_add(time.as_secs().saturating_mul(1000)));
+        let now_ms = context.clock.read().latest_ms;
+        let until_ms = time.map(|time| now_ms.saturating_add(time.as_secs().saturating_mul(1000)));
         self.set_plain(context, Plain { networks, until_ms }).await
     }
 

@@ -17,6 +17,7 @@ use spline_metadata::record::mirrors::{
     Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
 use spline_metadata::refusal::Refusal;
+use spline_process::clock::Moment;
 use spline_types::volume_spec::Attributes;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
 use std::time::{Duration, Instant};
@@ -175,7 +176,7 @@ fn note(context: &Context, mirror: &Mirror, news: &News) {
     let is_at_rest = mirror.role == Role::Standby && mirror.receiving.is_none();
     let sender = peer.side.filter(|side| is_at_rest && side.role != Role::Standby);
     if let Some((point, age)) = sender.and_then(|side| side.point).zip(peer.point_age) {
-        observed.current = Some((point, unix_ms().saturating_sub(age.as_millis() as u64)));
+        observed.note_age(mirror, point, age, Moment::now());
     }
 }
 
@@ -210,7 +211,7 @@ pub(crate) fn next_step(
         (true, SWITCHOVER_PAUSE)
     } else {
         let (age, every) =
-            (registry.point_age(state, mirror, unix_ms()), state.interval_of(mirror));
+            (registry.point_age(state, mirror, Moment::now()), state.interval_of(mirror));
         let is_due = !has_base || mirror.verification.is_due || age.is_none_or(|age| age >= every);
         (is_due, every.min(RETRY_PAUSE_MAX))
     };
@@ -233,7 +234,7 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
 
     context.mirrors().of(at.id).attempted = Some(Instant::now());
     context.meta_log.peek(|state| space::ensure_may_cut(context, state, &mirror))?;
-    let (id, cut_ms) = (PointId(rand::random()), unix_ms());
+    let (id, cut_ms, began) = (PointId(rand::random()), unix_ms(), Moment::now());
     let cuts = leadership.snapshots.cut_all_hidden(&names).await?;
     if !cuts.iter().map(|cut| &cut.id.volume).eq(&mirror.volumes) {
         return Err(Refusal::conflict("a volume was renamed during the cut"));
@@ -247,6 +248,7 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
     };
     context.mirrors().of(at.id).advance(Instant::now());
     change(context, at.id, MirrorChange::Cut(mirror.generation, point)).await?;
+    context.mirrors().of(at.id).note_age(&mirror, id, Duration::ZERO, began);
     context.mirrors().of(at.id).cut = Some((id, outlines));
     Ok(())
 }

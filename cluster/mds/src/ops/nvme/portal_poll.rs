@@ -1,6 +1,5 @@
 //! The long poll by which a portal reports, and gets its orders.
 
-use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::soft_state::portal_registry::Poll;
 use spline_metadata::MetaState;
@@ -58,7 +57,7 @@ fn orders(
 ) -> Result<Orders, Refusal> {
     state.require_recovered()?;
     let mut portals = context.portals();
-    portals.decide(state, at, now, unix_ms());
+    portals.decide(state, at, now, context.clock.read().steady_ms);
 
     let order = |(id, export)| Some((state.volume(id)?, export, portals.ordered(id) == Some(at)));
     let all: Vec<(_, &NvmeExport, _)> = state.nvme().at(at).filter_map(order).collect();

@@ -1,9 +1,11 @@
 //! What the leader has heard about sites and mirrors: which worker calls a site, how the other
-//! sides are, and how old each point is. Pure: callers pass the time.
+//! sides are, and how old each point is. Pure: callers pass the time. Must never know: the wall
+//! clock.
 
 use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
+use spline_process::clock::Moment;
 use spline_types::{Epoch, Era, TenantId, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -73,7 +75,15 @@ pub(crate) struct Quiet {
     pub epoch: Epoch,
     /// No change has ended in this era or a later one.
     pub since: Era,
-    pub at_ms: u64,
+    pub at: Moment,
+}
+
+/// How old a point was at some moment. The point may be older than this machine's uptime.
+#[derive(Clone, Copy, Debug)]
+struct Age {
+    point: PointId,
+    was: Duration,
+    at: Moment,
 }
 
 /// What is known of one mirror.
@@ -91,8 +101,8 @@ pub(crate) struct Observed {
     pub attempted: Option<Instant>,
     /// The last cut.
     pub cut: Option<(PointId, Vec<Outline>)>,
-    /// This point has all that was written until this time of the wall clock.
-    pub current: Option<(PointId, u64)>,
+    /// Of the point and the running round, if this leader has cut them or was told.
+    ages: Vec<Age>,
     /// When the pending round was cut, or has last made progress.
     advanced: Option<Instant>,
     /// Its worker has failed since.
@@ -104,6 +114,23 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
+    /// Notes that a point has all that was written until `was` before `at`. Forgets the points that
+    /// the mirror lacks.
+    pub(crate) fn note_age(&mut self, mirror: &Mirror, point: PointId, was: Duration, at: Moment) {
+        let is_kept = |id: PointId| {
+            mirror.point.iter().chain(&mirror.pending).any(|it| it.id == Some(id))
+                || mirror.receiving.is_some_and(|it| it.round == Some(id))
+        };
+        self.ages.retain(|age| age.point != point && is_kept(age.point));
+        self.ages.push(Age { point, was, at });
+    }
+
+    /// `None` if it is unknown. The date in its row is no help: any clock may have been set since.
+    pub(crate) fn age_of(&self, point: PointId, now: Moment) -> Option<Duration> {
+        let age = self.ages.iter().find(|age| age.point == point)?;
+        Some(age.was.saturating_add(now.since(age.at)))
+    }
+
     /// Notes that a round is cut, or has made progress.
     pub(crate) fn advance(&mut self, now: Instant) {
         (self.advanced, self.has_failed) = (Some(now), false);
@@ -226,6 +253,10 @@ impl MirrorRegistry {
         self.peer(id, now).is_none() && now >= self.since + PEER_SILENCE
     }
 
+    pub(crate) fn has_led_for(&self, time: Duration, now: Instant) -> bool {
+        now >= self.since + time
+    }
+
     /// Whether the pending round gets on. The failure of an earlier one does not count.
     pub(crate) fn gets_on(&self, id: MirrorId, now: Instant) -> bool {
         let observed = self.mirrors.get(&id);
@@ -261,9 +292,9 @@ impl MirrorRegistry {
         state: &MetaState,
         mirror: &Mirror,
         now: Instant,
-        now_ms: u64,
+        moment: Moment,
     ) -> SideReport {
-        let point_age = self.point_age(state, mirror, now_ms);
+        let point_age = self.point_age(state, mirror, moment);
         let in_use = state.volume_in_use(mirror).map(|volume| volume.name.to_string());
         let observed = self.of(mirror.id);
         let obstacle = observed.obstacle.as_ref().filter(|(_, at)| now < *at + REQUEST_TIME);
@@ -280,25 +311,27 @@ impl MirrorRegistry {
         }
     }
 
-    /// The standby has all that was written until so long ago. `None` without a whole point.
+    /// The standby has all that was written until so long ago. `None` without a whole point, or if
+    /// its age is unknown.
     pub(crate) fn point_age(
         &mut self,
         state: &MetaState,
         mirror: &Mirror,
-        now_ms: u64,
+        now: Moment,
     ) -> Option<Duration> {
         let point = state.whole_point(mirror)?;
-        if let Some(current) = point.id.zip(self.unchanged_until(state, mirror, now_ms)) {
-            self.of(mirror.id).current = Some(current);
+        let (id, unchanged) = (point.id?, self.unchanged_until(state, mirror, now));
+        let observed = self.of(mirror.id);
+        if let Some(until) = unchanged
+            && observed.age_of(id, now).is_none_or(|age| now.since(until) < age)
+        {
+            observed.note_age(mirror, id, Duration::ZERO, until);
         }
-
-        let current = self.of(mirror.id).current.filter(|(id, _)| Some(*id) == point.id);
-        let since_ms = current.map_or(0, |(_, ms)| ms).max(point.cut_ms);
-        Some(Duration::from_millis(now_ms.saturating_sub(since_ms)))
+        observed.age_of(id, now)
     }
 
     /// Until when a primary is known to have been equal to its point.
-    fn unchanged_until(&self, state: &MetaState, mirror: &Mirror, now_ms: u64) -> Option<u64> {
+    fn unchanged_until(&self, state: &MetaState, mirror: &Mirror, now: Moment) -> Option<Moment> {
         let point = mirror.point.as_ref().filter(|_| mirror.role != Role::Standby)?;
         let Observed { cut, peer, .. } = self.mirrors.get(&mirror.id)?;
         let standby = peer.as_ref()?.0.side.filter(|side| side.role == Role::Standby)?;
@@ -307,17 +340,17 @@ impl MirrorRegistry {
             return None;
         }
 
-        let mut until_ms = now_ms;
+        let mut until = now;
         for (snapshot, before) in mirror.snapshots(point).zip(outlines) {
             state.volume(snapshot.volume).filter(|volume| Outline::of(volume) == *before)?;
             if before.is_open {
                 let quiet = self.quiet.get(&snapshot.volume)?;
                 let eras = 1..=snapshot.era.get().saturating_add(1);
                 (quiet.epoch == before.epoch && eras.contains(&quiet.since.get())).then_some(())?;
-                until_ms = until_ms.min(quiet.at_ms);
+                until = until.min(quiet.at);
             }
         }
-        Some(until_ms)
+        Some(until)
     }
 }
 
@@ -331,8 +364,35 @@ mod tests {
     use super::*;
     use spline_metadata::record::mirrors::{Content, Point};
     use spline_metadata::row_key::Key;
+    use std::num::NonZeroU64;
 
     const ID: MirrorId = MirrorId(1);
+
+    #[test]
+    fn the_age_of_a_point_is_counted_or_unknown_and_never_follows_from_its_date() {
+        const YEAR: Duration = Duration::from_hours(365 * 24);
+        let [first, second] = [1, 2].map(|id| PointId(NonZeroU64::new(id).expect("not zero")));
+        let [name, site] = ["shop", "b"].map(|it| it.parse::<ShortName>().expect("a name"));
+        let row = Mirror::new(ID, name, site, Role::Primary, 0);
+        let (state, start) = (MetaState::default(), Moment::now());
+
+        for cut_ms in [0, u64::MAX] {
+            let with = |id| Mirror {
+                point: Some(Point { id: Some(id), ..Point::local(Content::Whole, cut_ms) }),
+                ..row.clone()
+            };
+            let mut registry = MirrorRegistry::new(Instant::now());
+            assert_eq!(registry.point_age(&state, &with(first), start), None, "as after a restart");
+
+            registry.of(ID).note_age(&with(first), first, YEAR, start);
+            registry.of(ID).note_age(&with(first), second, Duration::ZERO, start);
+            assert_eq!(registry.point_age(&state, &with(first), start + YEAR), Some(2 * YEAR));
+            assert_eq!(registry.point_age(&state, &with(second), start + YEAR), Some(YEAR));
+
+            registry.of(ID).note_age(&with(second), second, Duration::ZERO, start);
+            assert_eq!(registry.of(ID).age_of(first, start), None, "the mirror lacks that point");
+        }
+    }
 
     #[test]
     fn a_round_is_judged_by_its_own_progress() {

@@ -18,6 +18,8 @@ use spline_types::{Era, VolumeName};
 
 /// Stands for the user in the audit log, for what a schedule has ordered.
 const CAUSE: &str = "(schedule)";
+/// The names of scheduled snapshots have whole seconds.
+const NAME_STEP_MS: u64 = 1000;
 
 /// A schedule as people see it.
 pub(crate) struct ScheduleInfo {
@@ -61,7 +63,7 @@ impl Tasks {
         let volume = row.id;
         let store = match store {
             Some(store) => Some(self.writable_store(store).await?.name),
-            None => snapshot_name(name).map(|_| None)?,
+            None => snapshot_name(name, unix_ms()).map(|_| None)?,
         };
 
         let meta_log = &self.context.meta_log;
@@ -147,7 +149,10 @@ impl Tasks {
     }
 
     async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
-        let names = [snapshot_name(volume)?];
+        let name = self.context.meta_log.peek(|state| {
+            free_snapshot_name(volume, unix_ms(), &|name| state.snapshot_named(name).is_ok())
+        });
+        let names = [name?];
         let cut = self.snapshots.cut(&names, Origin::Schedule, false);
         audit::unasked(&self.context, CAUSE, "snapshot.create", &[("name", names[0].as_str())], cut)
             .await
@@ -213,8 +218,23 @@ impl Tasks {
     }
 }
 
-fn snapshot_name(volume: &VolumeName) -> Result<VolumeName, Refusal> {
-    format!("{volume}@{}", name_at(unix_ms())).parse().map_err(|_| {
+/// A clock that was set back shows a time again, and a cut would take the old snapshot for its own.
+fn free_snapshot_name(
+    volume: &VolumeName,
+    mut time_ms: u64,
+    is_taken: &dyn Fn(&VolumeName) -> bool,
+) -> Result<VolumeName, Refusal> {
+    loop {
+        let name = snapshot_name(volume, time_ms)?;
+        if !is_taken(&name) {
+            return Ok(name);
+        }
+        time_ms += NAME_STEP_MS;
+    }
+}
+
+fn snapshot_name(volume: &VolumeName, time_ms: u64) -> Result<VolumeName, Refusal> {
+    format!("{volume}@{}", name_at(time_ms)).parse().map_err(|_| {
         Refusal::invalid(format!(
             "the volume's name leaves no room for that of a snapshot, shorten it: name={volume}"
         ))
@@ -229,4 +249,17 @@ fn expired<'a>(rule: &Rule, backups: &'a [StoredBackup], from: Era) -> Vec<&'a A
     let damaged =
         rule.expired(scheduled().collect()).into_iter().filter(|backup| !backup.is_sound());
     damaged.chain(sound).map(|backup| &backup.address).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_that_comes_again_gives_a_new_snapshot() {
+        let volume: VolumeName = "db".parse().expect("a name");
+        let taken = ["db@auto-19700101-010000", "db@auto-19700101-010001"];
+        let name = free_snapshot_name(&volume, 3_600_000, &|name| taken.contains(&name.as_str()));
+        assert_eq!(name.expect("fits").as_str(), "db@auto-19700101-010002");
+    }
 }

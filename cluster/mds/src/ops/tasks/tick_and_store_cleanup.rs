@@ -5,7 +5,7 @@
 //! leader goes on where this one stops.
 
 use super::Tasks;
-use crate::clock::unix_ms;
+use crate::clock::Retained;
 use crate::ops::soft_state::store_query::Question;
 use spline_metadata::MetaState;
 use spline_metadata::command::tasks::{Ending, TaskCommand};
@@ -13,8 +13,9 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::tasks::{Cleanup, RowId, Stage};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::task_table::TaskTable;
+use spline_process::clock::Moment;
 use spline_types::ordered::set_of;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Something that may have to wait, and must not hold up the rest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +44,8 @@ impl Tasks {
     pub(in crate::ops) async fn tick(&self) -> Result<Vec<Job>, Refusal> {
         let (context, now) = (&self.context, Instant::now());
         let workers = context.worker_registry().living(now).count();
-        context.meta_log.peek(|state| context.metrics.tasks.set(state, workers, unix_ms()));
+        let now_ms = context.clock.read().earliest_ms;
+        context.meta_log.peek(|state| context.metrics.tasks.set(state, workers, now_ms));
         if !self.may_act().await {
             return Ok(Vec::new());
         }
@@ -54,6 +56,7 @@ impl Tasks {
             let progress = context.worker_registry().progress(attempt);
             self.finish(attempt, progress, Ending::Silent).await?;
         }
+        self.watch_abandoned_tiers(now_ms);
         self.keep_up().await?;
         if let Err(refusal) = self.give_way().await {
             tracing::warn!(%refusal, "could not make a task give way to guests");
@@ -83,6 +86,29 @@ impl Tasks {
                 .chain(due.into_iter().map(Job::Run))
                 .collect()
         }))
+    }
+
+    fn watch_abandoned_tiers(&self, date_ms: u64) {
+        let kept = self.context.meta_log.peek(|state| {
+            Vec::from_iter(state.task_table().abandoned_tiers().map(|(id, row, task)| Retained {
+                key: [id.0, 0],
+                time: Duration::from_secs(row.settings.keep_seconds),
+                ends_ms: match (task, row.due_ms) {
+                    // The date has passed, and the row has that of the next attempt.
+                    (Some(_), _) => 0,
+                    (None, 0) => u64::MAX,
+                    (None, due_ms) => due_ms,
+                },
+            }))
+        });
+        self.context.tier_retentions.lock().look(&kept, date_ms, Moment::now());
+    }
+
+    /// The deletions of tiers that wait although their date has passed: the clock may be wrong.
+    pub(super) fn early_deletions(&self, state: &MetaState) -> Vec<RowId> {
+        let retentions = self.context.tier_retentions.lock();
+        let all = state.task_table().abandoned_tiers();
+        all.filter_map(|(id, _, task)| task.filter(|_| !retentions.is_over([id.0, 0]))).collect()
     }
 
     pub(super) async fn keep_up(&self) -> Result<(), Refusal> {

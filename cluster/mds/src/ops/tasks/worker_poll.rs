@@ -118,7 +118,8 @@ impl Tasks {
             self.note_waits(state);
             let open = state.task_table().open.iter();
             let unfit = open.filter(|(id, task)| self.lacks_space(state, **id, task));
-            state.next_attempt_without(&barred, &set_of(unfit.map(|(id, _)| *id)), unix_ms())
+            let waiting = set_of(unfit.map(|(id, _)| *id).chain(self.early_deletions(state)));
+            state.next_attempt_without(&barred, &waiting, unix_ms())
         };
         let Some(attempt) = self.context.meta_log.peek(next) else {
             return Ok(None);
