@@ -1,6 +1,7 @@
 // Requests to /api/v1, and polling.
 
 import { useEffect, useState } from "./vendor/hooks.js";
+import { steadyNow } from "./format.js";
 
 const POLL_MS = 2000;
 // A poll that takes longer than this is shown as a fault.
@@ -44,7 +45,7 @@ async function request(method, wanted, query, body) {
   if (response.status < 500) lastTrouble = null;
   if (response.status === 401 && route !== "/session") events.dispatchEvent(new Event("logout"));
   if (!response.ok) throw Object.assign(new Error(answer.detail), { code: answer.code });
-  return { answer, isNew: response.status === 201, at: Date.now() - 1000 * Number(response.headers.get("Age")) };
+  return { answer, isNew: response.status === 201, at: steadyNow() - 1000 * Number(response.headers.get("Age")) };
 }
 
 export const get = (route, query) => request("GET", route, query);
@@ -101,7 +102,7 @@ export function useLoader(load, key, every = POLL_MS) {
       poll.isOutdated = Boolean(poll.begun);
       if (poll.begun) return;
       if (!changes && !document.hidden) {
-        poll.begun = Date.now();
+        poll.begun = steadyNow();
         try {
           poll.running = load();
           const { answer, at } = await poll.running;

@@ -25,6 +25,17 @@ export function duration(seconds) {
   return `${Math.max(0, Math.round(seconds / size))} ${unit}`;
 }
 
+// Milliseconds for ages within this page. Setting the clock does not change them.
+export const steadyNow = () => performance.timeOrigin + performance.now();
+
+// By so much the clocks of two hosts may differ. A date further ahead must not look new.
+const SKEW_SECONDS = 3;
+
+export function sinceDate(ms) {
+  const seconds = (Date.now() - ms) / 1000;
+  return seconds < -SKEW_SECONDS ? `${duration(-seconds)} in the future` : `${duration(seconds)} ago`;
+}
+
 export const left = ({ bytes_left, seconds_left }) =>
   `${bytes(bytes_left)} left${seconds_left === null ? "" : `, about ${duration(seconds_left)}`}`;
 

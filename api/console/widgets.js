@@ -4,7 +4,7 @@ import htm from "./vendor/htm.js";
 import { createContext, h } from "./vendor/preact.js";
 import { useContext, useEffect, useState } from "./vendor/hooks.js";
 import { isOutage } from "./api.js";
-import { duration, time } from "./format.js";
+import { duration, sinceDate, steadyNow, time } from "./format.js";
 
 export const html = htm.bind(h);
 
@@ -21,14 +21,14 @@ export const hasRole = (token, role) => ROLES.indexOf(token.role) >= ROLES.index
 
 export const useRole = (role) => hasRole(useContext(TokenContext), role);
 
-// The time, once a second.
+// The time for ages within this page, once a second.
 export function useNow() {
   const [, tick] = useState(0);
   useEffect(() => {
     const timer = setInterval(() => tick((count) => count + 1), 1000);
     return () => clearInterval(timer);
   }, []);
-  return Date.now();
+  return steadyNow();
 }
 
 export function Page({ title, parent, actions, children }) {
@@ -125,7 +125,7 @@ export const Meter = ({ parts, label }) => html`
     ${parts.map(([share, kind]) => html`<i class=${kind} style=${{ width: `${Math.min(100, 100 * share || 0)}%` }} />`)}
   </div>`;
 
-export const Ago = ({ ms }) => html`<time title=${time(ms)}>${duration((Date.now() - ms) / 1000)} ago</time>`;
+export const Ago = ({ ms }) => html`<time title=${time(ms)}>${sinceDate(ms)}</time>`;
 
 export const volumeHash = (name) => `#/volumes/${encodeURIComponent(name)}`;
 

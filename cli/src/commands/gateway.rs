@@ -4,7 +4,7 @@
 
 use crate::flags::GatewayAddress;
 use crate::gateway_admin::{GatewayAdmin, GatewayStatus, UpgradeReport, VolumeSession};
-use crate::ui::output::{Output, ago, counted, table, unix_ms};
+use crate::ui::output::{Output, counted, since_date, table, unix_ms};
 use anyhow::Context;
 use clap::Subcommand;
 use spline_admin::states::SessionState;
@@ -43,7 +43,7 @@ fn describe_upgrade(upgraded: &UpgradeReport) -> String {
 
 fn human(status: &GatewayStatus, now_ms: u64) -> String {
     let GatewayStatus { id, version, pid, since_unix_ms, sessions, busy, .. } = status;
-    let since = ago(now_ms.saturating_sub(*since_unix_ms));
+    let since = since_date(*since_unix_ms, now_ms);
     let volumes = counted(sessions.len() as u64, "volume");
     let mut text =
         format!("gateway {id}: version {version}, pid {pid}, started {since}, {volumes}\n");
@@ -92,7 +92,7 @@ fn human(status: &GatewayStatus, now_ms: u64) -> String {
                 links(session),
                 session.inflight_requests.to_string(),
                 ByteSize(session.inflight_bytes).to_string(),
-                ago(now_ms.saturating_sub(session.since_unix_ms)),
+                since_date(session.since_unix_ms, now_ms),
                 session.limits.to_string(),
             ]
         }),

@@ -9,7 +9,7 @@ use crate::commands::cluster::close_open;
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::setup::steps::DryRun;
-use crate::ui::output::{Output, WrongUsage, ago, list, table, unix_ms};
+use crate::ui::output::{Output, WrongUsage, ago, list, since_date, table, unix_ms};
 use crate::ui::wait::Wait;
 use anyhow::ensure;
 use clap::Subcommand;
@@ -318,7 +318,10 @@ fn row(host: &Host) -> Vec<String> {
         list(&host.addresses),
         list(&host.chunkservers),
         host.generation.to_string(),
-        since(host.renewed_unix_ms.map(|then| unix_ms().saturating_sub(then))),
+        match host.renewed_unix_ms {
+            Some(then) if then > unix_ms() => since_date(then, unix_ms()),
+            renewed => since(renewed.map(|then| unix_ms().saturating_sub(then))),
+        },
         since(host.heard_ms),
     ]
 }

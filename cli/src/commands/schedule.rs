@@ -3,7 +3,7 @@
 //! Called by those commands. Must not know what a rule means: the metadata server reads it.
 
 use crate::flags::value;
-use crate::ui::output::{Output, ago, table, unix_ms};
+use crate::ui::output::{Output, ago, since_date, table, unix_ms};
 use spline_admin::MdsClient;
 use spline_admin::tasks::Schedule;
 use spline_types::VolumeName;
@@ -60,11 +60,8 @@ fn list(schedules: &[Schedule], now_ms: u64) -> String {
             None => "now".into(),
         };
         let next = if it.next_time.is_empty() { next } else { format!("{}, {next}", it.next_time) };
-        let last = if it.last_unix_ms == 0 {
-            "never".into()
-        } else {
-            ago(now_ms.saturating_sub(it.last_unix_ms))
-        };
+        let last =
+            if it.last_unix_ms == 0 { "never".into() } else { since_date(it.last_unix_ms, now_ms) };
         let failed = if it.error.is_empty() { "" } else { ", failed: " };
         vec![it.volume.clone(), makes, it.rule.clone(), next, last + failed + &it.error]
     };

@@ -9,7 +9,7 @@ use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::confirmation::ask;
 use crate::ui::exit_status;
-use crate::ui::output::{Output, ago, labels, table, unix_ms};
+use crate::ui::output::{Output, labels, since_date, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use crate::ui::wait;
 use crate::volume_names::{sibling, volume_of};
@@ -248,7 +248,7 @@ fn created(cut: &Cut) -> String {
             format!(
                 "{} exists, it was created {}\n",
                 it.full_name(),
-                ago(unix_ms().saturating_sub(it.created_unix_ms))
+                since_date(it.created_unix_ms, unix_ms())
             )
         } else {
             format!("created {}\n", it.full_name())
@@ -277,7 +277,7 @@ fn list(snapshots: &[Snapshot], now_ms: u64) -> String {
             Snapshot { scheduled: true, .. } => "by schedule",
             _ => "until deleted",
         };
-        let created = ago(now_ms.saturating_sub(it.created_unix_ms));
+        let created = since_date(it.created_unix_ms, now_ms);
         vec![
             it.full_name(),
             ByteSize(it.size_bytes).to_string(),

@@ -6,7 +6,7 @@
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{Output, ago, table, unix_ms};
+use crate::ui::output::{Output, since_date, table, unix_ms};
 use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
@@ -309,7 +309,7 @@ fn list(Tasks { tasks, workers }: &Tasks, now_ms: u64) -> String {
             let percent = now.done_bytes.saturating_mul(100).checked_div(now.total_bytes)?;
             Some(format!("{percent} % of {}", ByteSize(now.total_bytes)))
         });
-        let created = ago(now_ms.saturating_sub(task.created_unix_ms));
+        let created = since_date(task.created_unix_ms, now_ms);
         let Task { id, kind, target, state, worker, error, .. } = task.clone();
         vec![
             id.to_string(),

@@ -4,7 +4,7 @@ use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::confirmation;
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms, utc};
+use crate::ui::output::{Output, WrongUsage, since_date, table, unix_ms, utc};
 use anyhow::{bail, ensure};
 use spline_admin::MdsClient;
 use spline_admin::tenants::shown_id;
@@ -159,7 +159,7 @@ fn list(entries: &[TrashEntry], is_off: bool, now_ms: u64) -> String {
             ByteSize(volume.size_bytes).to_string(),
             ByteSize(volume.bytes_stored).to_string(),
             volume.snapshots.to_string(),
-            ago(now_ms.saturating_sub(*deleted_unix_ms)),
+            since_date(*deleted_unix_ms, now_ms),
             utc(*expires_unix_ms),
         ]
     };

@@ -121,6 +121,16 @@ pub(crate) fn ago(ms: u64) -> String {
     }
 }
 
+/// Formats how long ago a date was. One that lies ahead shows a wrong clock, and must not look new.
+pub(crate) fn since_date(then_ms: u64, now_ms: u64) -> String {
+    /// By so much the clocks of two hosts may differ, as for `spline doctor`.
+    const SKEW_MS: u64 = 3000;
+    match then_ms.saturating_sub(now_ms) {
+        ..=SKEW_MS => ago(now_ms.saturating_sub(then_ms)),
+        ahead_ms => format!("{} in the future", rough_duration(ahead_ms / 1000)),
+    }
+}
+
 /// Formats seconds in the largest unit that fits.
 pub(crate) fn rough_duration(seconds: u64) -> String {
     match seconds {
@@ -193,5 +203,12 @@ mod tests {
         assert_eq!(ago(61_000), "61 s ago");
         assert_eq!(ago(3_600_000), "60 min ago");
         assert_eq!(ago(864_000_000), "10 days ago");
+    }
+
+    #[test]
+    fn a_date_in_the_future_does_not_look_new() {
+        assert_eq!(since_date(1000, 62_000), "61 s ago");
+        assert_eq!(since_date(2000, 1000), "0 ms ago");
+        assert_eq!(since_date(3_601_000, 1000), "60 min in the future");
     }
 }
