@@ -11,6 +11,7 @@
 
 mod allocator;
 mod campaign;
+mod clock_steps;
 mod cluster;
 mod coverage;
 mod encryption;

@@ -7,7 +7,7 @@ use crate::operator::{self, Progress, Step};
 use crate::ownership::SMALL_CAPACITY;
 use crate::plan::{FIRST_TENANT_SEED, Plan, one_of};
 use crate::trace::{self, Detail};
-use crate::{allocator, coverage, encryption, sectors, write_order};
+use crate::{allocator, clock_steps, coverage, encryption, sectors, write_order};
 use std::hash::Hasher;
 use std::rc::Rc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let all = Vec::from_iter([Rc::clone(&cluster)].into_iter().chain(second));
         let disturbed = all.clone();
         let begin_faults =
-            move || disturbed.into_iter().for_each(|it| direct(move || disturb(&it)));
+            move || disturbed.into_iter().for_each(|it| direct(move || disturb(seed, &it)));
         match &all[..] {
             [a, b] => block_on(operator::sites::run([a, b], progress, begin_faults)),
             _ => block_on(operator::run(Rc::clone(&cluster), progress, begin_faults)),
@@ -96,8 +96,9 @@ fn set_up(seed: u64) -> Rc<Cluster> {
     cluster
 }
 
-fn disturb(cluster: &Rc<Cluster>) {
+fn disturb(seed: u64, cluster: &Rc<Cluster>) {
     let faults = Faults::start(cluster);
+    clock_steps::start(seed, cluster);
     kernel::sleep(cluster.plan.duration);
     faults.end();
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// How long a host has been up at the start. Programs subtract durations from the present.
 const UPTIME: Duration = Duration::from_hours(100);
 /// The date at the start: 1 January 2026.
-const DATE: Duration = Duration::from_secs(1_767_225_600);
+const DATE_SECONDS: u64 = 1_767_225_600;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -13,13 +13,15 @@ pub(crate) struct Clock {
     pub(crate) permille: u32,
     /// By how much its date is ahead.
     pub(crate) ahead: Duration,
+    /// By so many seconds its date has been set forward, or back.
+    pub(crate) step_seconds: i64,
     /// For how long the host has been suspended.
     pub(crate) suspended: Duration,
 }
 
 impl Clock {
     pub(crate) const EXACT: Self =
-        Self { permille: 1000, ahead: Duration::ZERO, suspended: Duration::ZERO };
+        Self { permille: 1000, ahead: Duration::ZERO, step_seconds: 0, suspended: Duration::ZERO };
 
     /// What the clock `id` of clock_gettime(2) shows.
     pub(crate) fn read(&self, id: libc::clockid_t, now: Duration) -> Duration {
@@ -27,7 +29,10 @@ impl Clock {
             Duration::from_nanos(time.as_nanos() as u64 * u64::from(self.permille) / 1000)
         };
         match id {
-            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => DATE + self.ahead + counted(now),
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
+                let date = DATE_SECONDS.saturating_add_signed(self.step_seconds);
+                Duration::from_secs(date) + self.ahead + counted(now)
+            }
             libc::CLOCK_BOOTTIME => UPTIME + counted(now),
             _ => UPTIME + counted(now - self.suspended),
         }
