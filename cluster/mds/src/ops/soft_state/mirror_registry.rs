@@ -80,7 +80,7 @@ pub(crate) struct Quiet {
 
 /// How old a point was at some moment. The point may be older than this machine's uptime.
 #[derive(Clone, Copy, Debug)]
-struct Age {
+struct PointAge {
     point: PointId,
     was: Duration,
     at: Moment,
@@ -102,7 +102,7 @@ pub(crate) struct Observed {
     /// The last cut.
     pub cut: Option<(PointId, Vec<Outline>)>,
     /// Of the point and the running round, if this leader has cut them or was told.
-    ages: Vec<Age>,
+    ages: Vec<PointAge>,
     /// When the pending round was cut, or has last made progress.
     advanced: Option<Instant>,
     /// Its worker has failed since.
@@ -122,7 +122,7 @@ impl Observed {
                 || mirror.receiving.is_some_and(|it| it.round == Some(id))
         };
         self.ages.retain(|age| age.point != point && is_kept(age.point));
-        self.ages.push(Age { point, was, at });
+        self.ages.push(PointAge { point, was, at });
     }
 
     /// `None` if it is unknown. The date in its row is no help: any clock may have been set since.
