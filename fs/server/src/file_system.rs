@@ -5,7 +5,7 @@
 //! [`requests`] executes, or [`operators`]. The [`committer`] makes them durable, the [`cleaner`]
 //! deletes files, [`freeing`] gives their space back, and the [`ticker`] keeps time. [`lending`] is
 //! the direct path. The [`tier`] moves cold data; the engine has its [`tiering`] and its
-//! [`downloads`], which answer [`cold_reads`].
+//! [`downloads`], which answer [`cold_reads`]. The [`snapshot_directories`] show its snapshots.
 
 mod cleaner;
 mod cold_reads;
@@ -18,9 +18,12 @@ mod lending;
 mod operators;
 mod requests;
 mod shared;
+mod snapshot_directories;
 mod ticker;
 mod tier;
 mod tiering;
+
+pub use snapshot_directories::{OpenTrees, SnapshotDirectories, SnapshotLink};
 
 use crate::metrics::Metrics;
 use crate::rights::Admission;
@@ -30,8 +33,9 @@ use crate::volume::Volume;
 use engine::Engine;
 use futures_util::FutureExt;
 use shared::Shared;
+use snapshot_directories::questions::{self, Finding, Question, Reply};
 use spline_files::limits::MOUNTS_MAX;
-use spline_files::{Origin, Usage};
+use spline_files::{Errno, Origin, Usage};
 use spline_process::clock::Moment;
 use spline_trust::Stream;
 use std::convert::Infallible;
@@ -51,6 +55,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(3);
 /// How long a file system stays open for its first connection, and after its last.
 const FIRST_CONNECTION_LIMIT: Duration = Duration::from_secs(5);
 const IDLE_LIMIT: Duration = Duration::from_millis(500);
+/// How long a snapshot stays open after the last question for a `.snapshots`.
+const QUESTION_IDLE_LIMIT: Duration = Duration::from_secs(10);
 /// Time between two looks whether the tier still keeps it open.
 const TIER_LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -67,6 +73,8 @@ pub struct Opening {
     pub tier: Arc<dyn TierLink>,
     /// Its mounts change nothing, and need no record.
     pub is_snapshot: bool,
+    /// `None` if its directories have no `.snapshots`.
+    pub snapshots: Option<Arc<SnapshotDirectories>>,
     /// As in the [`Config`](crate::Config).
     pub fence_every: Duration,
     /// Where it counts.
@@ -136,6 +144,7 @@ pub struct Hold {
 enum Command {
     Admit(Box<Stream>, Admission),
     Hold(oneshot::Sender<Hold>),
+    Ask(Question, Reply),
 }
 
 /// The way to the thread of a file system. That stops when all clones are dropped.
@@ -195,6 +204,13 @@ impl FileSystem {
         let (grant, hold) = oneshot::channel();
         self.commands.send(Command::Hold(grant)).await.ok()?;
         hold.await.ok()
+    }
+
+    /// Asks the tree of a snapshot. `None` if the file system ends.
+    async fn ask(&self, question: Question) -> Option<Result<Finding, Errno>> {
+        let (reply, finding) = oneshot::channel();
+        self.commands.send(Command::Ask(question, reply)).await.ok()?;
+        finding.await.ok()
     }
 
     /// Tells it to commit and end.
@@ -280,12 +296,13 @@ impl Thread {
     /// Takes commands until the file system is idle or stopped.
     async fn obey(&mut self, shared: &Rc<Shared>) -> End {
         let (mut tasks, mut patience) = (JoinSet::new(), FIRST_CONNECTION_LIMIT);
+        let mut idle_limit = IDLE_LIMIT;
         let end = loop {
             tokio::select! {
                 () = self.stop.cancelled() => break End::Stopped,
                 () = idle(shared, patience), if tasks.is_empty() => break End::Idle,
                 Some(ended) = tasks.join_next() => match ended {
-                    Ok(()) => patience = IDLE_LIMIT,
+                    Ok(()) => patience = idle_limit,
                     Err(panic) => return End::Failed(panic.to_string()),
                 },
                 command = self.inbox.recv() => match command {
@@ -295,6 +312,10 @@ impl Thread {
                         tasks.spawn_local(connection::serve(shared.clone(), *stream, admission).boxed_local());
                     }
                     Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant).boxed_local())),
+                    Some(Command::Ask(question, reply)) => {
+                        idle_limit = QUESTION_IDLE_LIMIT;
+                        tasks.spawn_local(questions::answer(shared.clone(), question, reply).boxed_local());
+                    }
                 },
             }
         };

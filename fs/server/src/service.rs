@@ -133,6 +133,7 @@ impl Service {
                             assignment,
                             client: self.client.clone(),
                             stores: Arc::clone(&self.stores),
+                            snapshots: self.snapshots.clone(),
                             holder: self.address.to_string(),
                             fence_every: self.fence_every,
                             metrics: Arc::clone(&self.metrics),

@@ -5,6 +5,7 @@
 
 use super::engine::Engine;
 use super::shared::Shared;
+use super::snapshot_directories::{self, Queries};
 use super::{lending, operators, requests};
 use crate::memory_shares::MemoryShare;
 use crate::mounts::{Connection, Mount, Operation, Queued};
@@ -12,7 +13,7 @@ use crate::rights::{Admission, Rights};
 use crate::storage::StorageError;
 use spline_files::codec::{Codec, Malformed};
 use spline_files::limits::{MESSAGE_BYTES_MAX, MOUNTS_MAX, REQUEST_WEIGHT_MIN, WINDOW_BYTES};
-use spline_files::{ChangeRequest, Hello, MountId, Span, ToMount, ToServer};
+use spline_files::{ChangeRequest, Hello, MountId, Query, Span, ToMount, ToServer};
 use spline_process::clock::Moment;
 use spline_tree::Grantee;
 use spline_trust::Stream;
@@ -22,7 +23,7 @@ use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -68,6 +69,8 @@ struct Conversation<'a> {
     rights: Rights,
     /// The work on its last `Reserve`.
     granting: Option<JoinHandle<()>>,
+    /// `None` until a mount is welcomed, and if the file system shows no snapshots.
+    snapshots: Option<Rc<Queries>>,
     receiver: FrameReceiver,
     window: Arc<Semaphore>,
     share: Option<MemoryShare>,
@@ -97,8 +100,17 @@ impl<'a> Conversation<'a> {
             is_read_only: true,
         };
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-        let mut conversation =
-            Self { shared, connection, rights, granting: None, receiver, window, share, length: 0 };
+        let mut conversation = Self {
+            shared,
+            connection,
+            rights,
+            granting: None,
+            snapshots: None,
+            receiver,
+            window,
+            share,
+            length: 0,
+        };
 
         // The end comes first: nothing of a replaced connection may be executed.
         let ended = tokio::select! {
@@ -173,6 +185,7 @@ impl<'a> Conversation<'a> {
         });
         let verdict = verdict.await.map_err(|_| ConnectionError::Gone)??;
         self.connection.send(&verdict);
+        self.snapshots = Queries::new(self.shared, hello.mount);
 
         while matches!(verdict, ToMount::Welcome { .. }) && !self.connection.end.is_cancelled() {
             let message = self.next().await?;
@@ -185,11 +198,15 @@ impl<'a> Conversation<'a> {
         let shared = self.shared;
         self.with_mount(id, |mount| mount.silence = Duration::ZERO)?;
         match message {
-            ToServer::Change(request) => self.queue(id, 0, Operation::Change(request))?,
-            ToServer::Query { id: query_id, query } => {
-                self.queue(id, query.answer_bytes(), Operation::Query { id: query_id, query })?;
+            ToServer::Change(mut request) => {
+                snapshot_directories::waive_lock(&mut request.change);
+                queue(shared, id, Operation::Change(request), self.permit(0)?)?;
             }
-            ToServer::Replay(request) => self.replay(id, &request).await?,
+            ToServer::Query { id: query_id, query } => self.query(id, query_id, query)?,
+            ToServer::Replay(mut request) => {
+                snapshot_directories::waive_lock(&mut request.change);
+                self.replay(id, &request).await?;
+            }
             ToServer::Replayed => {
                 self.with_mount(id, |mount| (mount.is_awaited, mount.is_ready) = (false, true))?;
                 shared.update(|_| ());
@@ -273,19 +290,33 @@ impl<'a> Conversation<'a> {
         changed.ok_or(ConnectionError::Gone)
     }
 
-    fn queue(
-        &self,
-        id: MountId,
-        answer_bytes: usize,
-        operation: Operation,
-    ) -> Result<(), ConnectionError> {
+    /// The share of the last message in the window.
+    fn permit(&self, answer_bytes: usize) -> Result<OwnedSemaphorePermit, Malformed> {
         let weight = (self.length + answer_bytes).max(REQUEST_WEIGHT_MIN) as u32;
         let permit = self.window.clone().try_acquire_many_owned(weight);
-        let permit = permit.map_err(|_| Malformed("request beyond the window"))?;
+        permit.map_err(|_| Malformed("request beyond the window"))
+    }
 
-        let queued = Queued { operation, wait_for_space: None, permit };
-        self.with_mount(id, |mount| mount.queue.push_back(queued))?;
-        self.shared.update_quietly(|engine| while requests::advance(engine, id, Moment::now()) {});
+    fn query(&self, mount: MountId, id: u64, mut query: Query) -> Result<(), ConnectionError> {
+        let permit = self.permit(query.answer_bytes())?;
+        let is_about_snapshots = snapshot_directories::is_about_snapshots(&mut query);
+        let Some(snapshots) = self.snapshots.as_ref().filter(|_| is_about_snapshots).cloned()
+        else {
+            return queue(self.shared, mount, Operation::Query { id, query }, permit);
+        };
+
+        let (shared, connection) = (Rc::clone(self.shared), self.connection.clone());
+        tokio::task::spawn_local(async move {
+            // The end comes first: nothing of a replaced connection may be queued.
+            tokio::select! {
+                biased;
+                () = connection.end.cancelled() => {}
+                answer = Box::pin(snapshots.answer(id, query.clone())) => match answer {
+                    Some(answer) => connection.send(&ToMount::Answer(answer)),
+                    None => drop(queue(&shared, mount, Operation::Query { id, query }, permit)),
+                },
+            }
+        });
         Ok(())
     }
 
@@ -303,6 +334,20 @@ impl<'a> Conversation<'a> {
             }
         }
     }
+}
+
+fn queue(
+    shared: &Shared,
+    id: MountId,
+    operation: Operation,
+    permit: OwnedSemaphorePermit,
+) -> Result<(), ConnectionError> {
+    let queued = Queued { operation, wait_for_space: None, permit };
+    shared.update_quietly(|engine| {
+        engine.mounts.all.get_mut(&id).ok_or(ConnectionError::Gone)?.queue.push_back(queued);
+        while requests::advance(engine, id, Moment::now()) {}
+        Ok(())
+    })
 }
 
 /// Judges a hello. The verdict is true once the open batch is committed.

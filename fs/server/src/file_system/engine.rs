@@ -4,7 +4,7 @@ use super::tiering::Tiering;
 use super::{Opening, State, Status};
 use crate::mounts::{Connection, Mounts};
 use crate::storage::{BatchNumber, StorageError, Store};
-use spline_files::{Errno, Ino, MountId, ToMount};
+use spline_files::{Errno, Ino, MountId, Origin, ToMount};
 use spline_process::clock::Moment;
 use spline_tree::{RowError, Tier, Tree};
 use spline_types::Epoch;
@@ -55,6 +55,8 @@ pub(super) struct Lending {
 
 pub(super) struct Engine {
     pub(super) opening: Opening,
+    /// That of the rows when they were opened.
+    pub(super) stored_origin: Option<Origin>,
     pub(super) store: Store,
     pub(super) mounts: Mounts,
     pub(super) cleaning: Cleaning,
@@ -88,6 +90,7 @@ impl Engine {
             tier: Tiering::new(opening.tier.clone(), store.io().clone(), place),
             mounts: Mounts::new(rows.unwrap_or_default(), invalidations, now),
             has_quotas: Tree::new(store.rows()).has_quotas(),
+            stored_origin: Tree::new(store.rows()).origin().ok(),
             opening,
             store,
             cleaning: Cleaning::default(),

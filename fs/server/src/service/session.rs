@@ -7,6 +7,7 @@
 use super::assignments::{Assignment, Phase};
 use super::cluster_tier::{ClusterTier, Writer};
 use super::renewable_volume::RenewableVolume;
+use super::snapshots::Snapshots;
 use crate::file_system::{End, FileSystem, Opening, State, Status};
 use crate::metrics::Metrics;
 use crate::storage;
@@ -43,6 +44,7 @@ pub(super) struct Session {
     pub(super) assignment: Assignment,
     pub(super) client: ClusterClient,
     pub(super) stores: Arc<Stores>,
+    pub(super) snapshots: Snapshots,
     pub(super) holder: String,
     pub(super) fence_every: Duration,
     pub(super) metrics: Arc<Metrics>,
@@ -158,6 +160,7 @@ impl Session {
             origin,
             tier: ClusterTier::new(client, stores, origin, volume.current().key(), writer),
             is_snapshot: false,
+            snapshots: Some(self.snapshots.directories(self.assignment.order.clone())),
             fence_every: self.fence_every,
             metrics: Arc::clone(&self.metrics),
         };

@@ -1,22 +1,26 @@
 //! The snapshots that mounts read through this server. A snapshot never changes, so it needs no
-//! assignment: it is opened for its first connection, and closed after its last.
+//! assignment: it is opened for its first connection, and closed after its last. Those for
+//! `.snapshots` are opened here too, and have limits of their own.
 
 use super::cluster_tier::ClusterTier;
-use crate::file_system::{End, FileSystem, Opening, State};
+use crate::file_system::{
+    End, FileSystem, OpenTrees, Opening, SnapshotDirectories, SnapshotLink, State,
+};
 use crate::metrics::Metrics;
 use crate::rights::{Admission, Rights};
 use crate::storage::ScratchVolume;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use spline_backup::Stores;
-use spline_client::ClusterClient;
-use spline_files::Origin;
+use spline_client::{ClusterClient, MetaError, SnapshotReader};
+use spline_files::{Errno, Origin};
 use spline_rpc::mds::{self as pb};
 use spline_rpc::metadata_leader::{Call, Repeat};
-use spline_types::{Era, VolumeId};
+use spline_types::{Era, Fault, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 /// Most open snapshots. Each has a thread and a cache.
@@ -45,11 +49,22 @@ pub(crate) struct Snapshots {
     stores: Arc<Stores>,
     metrics: Arc<Metrics>,
     open: Arc<Mutex<BTreeMap<SnapshotId, FileSystem>>>,
+    trees: Arc<OpenTrees>,
 }
 
 impl Snapshots {
     pub(super) fn new(client: ClusterClient, stores: Arc<Stores>, metrics: Arc<Metrics>) -> Self {
-        Self { client, stores, metrics, open: Arc::default() }
+        Self { client, stores, metrics, open: Arc::default(), trees: Arc::default() }
+    }
+
+    /// For the file system of an order.
+    pub(super) fn directories(
+        &self,
+        order: watch::Receiver<pb::FileSystemOrder>,
+    ) -> Arc<SnapshotDirectories> {
+        let volume = VolumeId::new(order.borrow().volume_id);
+        let link = Arc::new(VolumeSnapshots { all: self.clone(), volume, order });
+        SnapshotDirectories::new(volume, link, Arc::clone(&self.trees))
     }
 
     /// The file system of a snapshot, or why this server does not serve it to such a peer.
@@ -85,6 +100,7 @@ impl Snapshots {
 
     /// Ends all of them.
     pub(super) async fn stop(&self) {
+        self.trees.close();
         self.open.lock().await.values().for_each(FileSystem::stop);
     }
 
@@ -103,8 +119,21 @@ impl Snapshots {
         // That also refuses a block volume.
         let name = self.name(id).await?;
         let reader = self.client.open_snapshot_at(id.volume, id.era).await;
-        let reader = reader.map_err(|error| error.to_string())?;
-        let origin = Origin { volume: id.volume.get(), generation: GENERATION };
+        let file_system = self.start(name, reader.map_err(|error| error.to_string())?)?;
+
+        open.insert(id, file_system.clone());
+        let (all, running) = (self.clone(), file_system.clone());
+        let forget = async move {
+            running.ended().await;
+            all.open.lock().await.remove(&id);
+        };
+        tokio::spawn(forget.boxed());
+        Ok(file_system)
+    }
+
+    /// The reader is closed when the file system has ended.
+    fn start(&self, name: String, reader: SnapshotReader) -> Result<FileSystem, String> {
+        let origin = Origin { volume: reader.volume().get(), generation: GENERATION };
         let (client, stores) = (self.client.clone(), Arc::clone(&self.stores));
         let opening = Opening {
             name,
@@ -112,6 +141,7 @@ impl Snapshots {
             origin,
             tier: ClusterTier::new(client, stores, origin, reader.key(), None),
             is_snapshot: true,
+            snapshots: None,
             fence_every: Duration::ZERO,
             metrics: Arc::clone(&self.metrics),
         };
@@ -119,13 +149,11 @@ impl Snapshots {
         let file_system = FileSystem::start(volume, opening)
             .map_err(|error| format!("can not start the snapshot's thread: {error}"))?;
 
-        open.insert(id, file_system.clone());
         self.metrics.snapshots.inc();
-        let (all, running) = (self.clone(), file_system.clone());
+        let (metrics, running) = (Arc::clone(&self.metrics), file_system.clone());
         let close = async move {
             running.ended().await;
-            all.open.lock().await.remove(&id);
-            all.metrics.snapshots.dec();
+            metrics.snapshots.dec();
             reader.close().await;
         };
         tokio::spawn(close.boxed());
@@ -152,6 +180,52 @@ impl Snapshots {
                 return;
             }
         }
+    }
+}
+
+/// The snapshots of one file system.
+struct VolumeSnapshots {
+    all: Snapshots,
+    volume: VolumeId,
+    order: watch::Receiver<pb::FileSystemOrder>,
+}
+
+impl SnapshotLink for VolumeSnapshots {
+    fn list(&self) -> BoxFuture<'_, Option<BTreeMap<Era, String>>> {
+        // Deleted volumes may have had the same name. One page has all snapshots of a volume.
+        let (volume, volume_id) = (self.order.borrow().name.clone(), self.volume.get());
+        let after = Some(pb::SnapshotRef { volume_id, era: 0 });
+        let request = pb::ListSnapshotsRequest { volume, after, ..Default::default() };
+
+        Box::pin(async move {
+            let (client, cluster) = (&self.all.client, self.all.client.cluster_id());
+            let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
+            let answer = client.metadata_leader().ask(call, pb::snapshots::List, request).await;
+            let answer =
+                answer.inspect_err(|error| tracing::debug!(%error, "no list of snapshots"));
+            let own = answer.ok()?.message.snapshots.into_iter();
+            let own = own.filter(|it| it.volume_id == volume_id);
+            Some(own.map(|it| (Era::new(it.era), it.name)).collect())
+        })
+    }
+
+    fn open(&self, era: Era) -> BoxFuture<'_, Result<FileSystem, Errno>> {
+        let name = format!("{} as of era {era}", self.order.borrow().name);
+        Box::pin(async move {
+            let started = match self.all.client.open_snapshot_at(self.volume, era).await {
+                Ok(reader) => self.all.start(name.clone(), reader),
+                Err(MetaError::NotFound { .. }) => return Err(Errno::Stale),
+                Err(error @ MetaError::Key(_)) => Err(error.to_string()),
+                Err(error) if matches!(error.fault(), Fault::Unavailable(_)) => {
+                    return Err(Errno::Again);
+                }
+                Err(error) => Err(error.to_string()),
+            };
+            started.map_err(|error| {
+                tracing::warn!(name, error, "a snapshot can not be opened");
+                Errno::Io
+            })
+        })
     }
 }
 
