@@ -314,7 +314,8 @@ impl Thread {
                     Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant).boxed_local())),
                     Some(Command::Ask(question, reply)) => {
                         idle_limit = QUESTION_IDLE_LIMIT;
-                        tasks.spawn_local(questions::answer(shared.clone(), question, reply).boxed_local());
+                        let answer = questions::answer(shared.clone(), question, reply);
+                        tasks.spawn_local(answer.boxed_local());
                     }
                 },
             }
