@@ -90,6 +90,11 @@ impl Mount {
         Ok(mount)
     }
 
+    /// Takes over a mount that another program has made, as the script of a guest.
+    pub fn existing(path: PathBuf, log: PathBuf) -> Self {
+        Self { point: MountPoint(path), log }
+    }
+
     /// Its root directory.
     pub fn path(&self) -> &Path {
         self.point.path()

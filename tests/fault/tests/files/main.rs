@@ -2,6 +2,7 @@
 
 mod faults;
 mod fixture;
+mod history;
 mod loads;
 mod sessions;
 mod tiered;
@@ -10,6 +11,7 @@ mod system {
     mod direct_path;
     mod failover;
     mod handover;
+    mod history;
     mod locks;
     mod mount_role;
     mod parts;
@@ -21,6 +23,7 @@ mod system {
 mod soak {
     mod full;
     mod guest;
+    mod history;
     mod outages;
     mod suites;
     mod tier;
