@@ -4,8 +4,9 @@
 //! readers is judged here; `apply` checks the rest. Must never know: generated types.
 //!
 //! Parts: `cut` makes snapshots together with gateways, whose orders and answers meet on the
-//! `cut_coordinator`. `clone` makes clones, `list` shows snapshots, `diff` compares two with the
-//! `diff_client`, `reader_leases` has the leases of those who read one.
+//! `cut_coordinator`; `silent_sessions` does without a gateway. `clone` makes clones, `list` shows
+//! snapshots, `diff` compares two with the `diff_client`, `reader_leases` has the leases of those
+//! who read one.
 //! `cleanup` removes what nobody needs and gives orders to copysets.
 //! [`crate::metrics::snapshots`] has the metrics.
 
@@ -17,6 +18,7 @@ mod diff;
 mod diff_client;
 mod list;
 mod reader_leases;
+mod silent_sessions;
 
 pub(crate) use cut::Origin;
 pub(crate) use cut_coordinator::{Hold, Orders, SessionEra};
@@ -59,6 +61,7 @@ pub(crate) struct Snapshots {
     diff_client: Arc<diff_client::DiffClient>,
     /// For each hidden cut of this leadership, the least that its volume has stored since.
     least_stored: Arc<Mutex<BTreeMap<SnapshotId, u64>>>,
+    reached: Arc<Mutex<silent_sessions::ReachedEras>>,
 }
 
 impl Snapshots {
@@ -75,6 +78,7 @@ impl Snapshots {
             unheld,
             diff_client: Arc::default(),
             least_stored: Arc::default(),
+            reached: Arc::default(),
         }
     }
 
@@ -249,13 +253,16 @@ pub(crate) fn if_found<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refus
 /// metadata.
 fn require_heard(state: &MetaState, volume: &Volume, force: bool) -> Result<(), Refusal> {
     if volume.session.is_none() && state.is_unheard(volume) && !force {
-        Err(Refusal::in_use(format!(
-            "the restored metadata does not know whether a gateway still writes to the volume: \
-             export or mount it once; if none does, snapshot create and rollback also take \
-             --force: name={}",
-            volume.name
-        )))
+        Err(unheard(volume))
     } else {
         Ok(())
     }
+}
+
+fn unheard(volume: &Volume) -> Refusal {
+    Refusal::in_use(format!(
+        "the restored metadata does not know whether a gateway still writes to the volume: export \
+         or mount it once; if none does, snapshot create and rollback also take --force: name={}",
+        volume.name
+    ))
 }

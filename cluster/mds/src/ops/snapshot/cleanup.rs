@@ -31,6 +31,8 @@ impl Snapshots {
             .snapshots
             .set(self.context.meta_log.peek(|state| state.snapshots().tally()), readers);
         self.context.meta_log.peek(|state| {
+            self.reached.lock().retain(|id, _| state.mirrors().of_volume(*id).is_some());
+
             let topology = self.context.topology();
             self.least_stored.lock().retain(|id, least| {
                 *least = topology.bytes_of_volume(id.volume).min(*least);

@@ -6,7 +6,8 @@
 //! it does after a change of the leader.
 
 use super::cut_coordinator::CutPermit;
-use super::{Hold, Orders, Reader, SessionEra, Snapshots, if_found, require_heard};
+use super::silent_sessions::{COMPARE_LIMIT, PROBE_LIMIT, is_open};
+use super::{Hold, Orders, Reader, SessionEra, Snapshots, if_found, require_heard, unheard};
 use crate::clock::unix_ms;
 use crate::ops::file_systems;
 use crate::ops::volume::no_such_volume;
@@ -45,6 +46,14 @@ pub(crate) enum Origin {
     Schedule,
     /// A clone or a task, which must be logged within a lease. The snapshot has no name.
     Hidden,
+    /// A round of a mirror. As [`Self::Hidden`], but it does without gateways that are silent.
+    Round,
+}
+
+impl Origin {
+    const fn is_hidden(self) -> bool {
+        matches!(self, Self::Hidden | Self::Round)
+    }
 }
 
 /// Snapshots of one point.
@@ -54,6 +63,8 @@ pub(crate) struct Cut {
     pub ids: Vec<SnapshotId>,
     /// They were there before the call.
     pub existed: bool,
+    /// A gateway has not taken part, and is still in an older era.
+    has_silent_session: bool,
 }
 
 /// A snapshot without a name. It lives until this is dropped, or for a lease. By then its owner
@@ -62,6 +73,9 @@ pub(crate) struct HiddenCut<'a> {
     snapshots: &'a Snapshots,
     /// The snapshot.
     pub id: SnapshotId,
+    /// A gateway has not taken part in its cut. What that reports of its changes names an older
+    /// era, and so does not show that it has written nothing since.
+    pub has_silent_session: bool,
     reader: Reader,
 }
 
@@ -123,7 +137,7 @@ impl Snapshots {
         let until = Instant::now() + PATIENCE;
         loop {
             if let Some(ids) = meta_log.read(|state| existing(state, &wanted)).await?? {
-                return Ok(Cut { ids, existed: true });
+                return Ok(Cut { ids, existed: true, has_silent_session: false });
             }
             let permit = permit.as_ref().ok_or_else(|| {
                 Refusal::unavailable(format!(
@@ -133,16 +147,18 @@ impl Snapshots {
             })?;
             let attempt = meta_log.peek(|state| self.plan(state, &wanted, origin, force))?;
             let ids: Vec<_> = attempt.cut.parts.iter().map(|part| part.id).collect();
-            let Err(setback) = self.attempt(permit, attempt, force).await else {
-                self.context.metrics.snapshots.cut(start.elapsed());
-                // A mirror cuts every few seconds.
-                match origin {
-                    Origin::Hidden => {
-                        tracing::debug!(names = joined(names), "hidden snapshots cut")
+            let setback = match self.attempt(permit, attempt, origin, force).await {
+                Ok(cut) => {
+                    self.context.metrics.snapshots.cut(start.elapsed());
+                    // A mirror cuts every few seconds.
+                    if origin.is_hidden() {
+                        tracing::debug!(names = joined(names), "hidden snapshots cut");
+                    } else {
+                        tracing::info!(names = joined(names), ?origin, "snapshots cut");
                     }
-                    _ => tracing::info!(names = joined(names), ?origin, "snapshots cut"),
+                    return Ok(cut);
                 }
-                return Ok(Cut { ids, existed: false });
+                Err(setback) => setback,
             };
             permit.post(&[]);
             if meta_log.peek(|state| ids.iter().any(|id| state.snapshots().get(*id).is_some())) {
@@ -160,11 +176,11 @@ impl Snapshots {
         if let Some(id) = self.context.meta_log.peek(|state| point_of_standby(state, volume))? {
             return self.hold(id).await;
         }
-        let hidden = self.cut_all_hidden(std::slice::from_ref(volume)).await?.pop();
+        let hidden = self.cut_unnamed(std::slice::from_ref(volume), Origin::Hidden).await?.pop();
         hidden.ok_or_else(|| Refusal::internal(format!("the cut has no snapshot: name={volume}")))
     }
 
-    /// Cuts a snapshot of each volume, at one point.
+    /// Cuts a snapshot of each volume of a mirror, at one point.
     ///
     /// # Errors
     /// As [`Snapshots::cut`].
@@ -172,21 +188,30 @@ impl Snapshots {
         &self,
         volumes: &[VolumeName],
     ) -> Result<Vec<HiddenCut<'_>>, Refusal> {
-        let ids = self.cut(volumes, Origin::Hidden, false).await?.ids;
+        self.cut_unnamed(volumes, Origin::Round).await
+    }
+
+    async fn cut_unnamed(
+        &self,
+        volumes: &[VolumeName],
+        origin: Origin,
+    ) -> Result<Vec<HiddenCut<'_>>, Refusal> {
+        let Cut { ids, has_silent_session, .. } = self.cut(volumes, origin, false).await?;
         for id in &ids {
             let stored = self.context.topology().bytes_of_volume(id.volume);
             self.least_stored.lock().insert(*id, stored);
         }
         Ok(ids
             .into_iter()
-            .map(|id| HiddenCut { snapshots: self, id, reader: Reader::Cutter })
+            .map(|id| HiddenCut { snapshots: self, id, has_silent_session, reader: Reader::Cutter })
             .collect())
     }
 
     /// Keeps a hidden snapshot as if it had just been cut.
     pub(super) async fn hold(&self, id: SnapshotId) -> Result<HiddenCut<'_>, Refusal> {
         let reader = Reader::Client(rand::random());
-        self.keep(id, reader).await.map(|()| HiddenCut { snapshots: self, id, reader })
+        self.keep(id, reader).await?;
+        Ok(HiddenCut { snapshots: self, id, has_silent_session: false, reader })
     }
 
     /// Succeeds if another attempt is to be made.
@@ -206,18 +231,7 @@ impl Snapshots {
             Setback::Void(why) => {
                 Err(Refusal::unavailable(format!("no snapshot was made, try again; {why}")))
             }
-            Setback::Silent(parts) if force => {
-                for Part { id, epoch, .. } in parts {
-                    self.log(SnapshotCommand::TakeSession(id.volume, epoch)).await?;
-                    self.context.leases().forget(id.volume, epoch);
-                    tracing::warn!(
-                        volume = %id.volume,
-                        %epoch,
-                        "session is taken from its silent gateway, as an operator has asked"
-                    );
-                }
-                Ok(())
-            }
+            Setback::Silent(parts) if force => self.take_sessions(&parts).await,
             Setback::Silent(parts) => Err(self.context.meta_log.peek(|state| {
                 let volumes: Vec<_> =
                     parts.iter().filter_map(|part| state.volume(part.id.volume)).collect();
@@ -284,32 +298,87 @@ impl Snapshots {
     async fn attempt(
         &self,
         permit: &CutPermit<'_>,
-        Attempt { cut, open }: Attempt,
+        Attempt { mut cut, mut open }: Attempt,
+        origin: Origin,
         force: bool,
-    ) -> Result<(), Setback> {
+    ) -> Result<Cut, Setback> {
         for part in &open {
             file_systems::await_served(&self.context, part.id.volume, part.epoch).await?;
         }
 
-        let now = || Instant::now().into_std();
-        let is_dead = |part: &&Part| {
-            force && self.context.leases().left(part.id.volume, part.epoch, now()).is_zero()
-        };
-        let dead: Vec<Part> = open.iter().filter(is_dead).cloned().collect();
-        if !dead.is_empty() {
-            return Err(Setback::Silent(dead));
+        let silent = self.silent_among(permit, &open, origin, force).await;
+        let (has_silent_session, until) = (!silent.is_empty(), Instant::now() + COMPARE_LIMIT);
+        if has_silent_session {
+            if origin != Origin::Round {
+                return Err(Setback::Silent(silent));
+            }
+            self.cut_silent(&silent, &mut cut, until).await?;
+            open.retain(|part| !silent.contains(part));
         }
+
         self.log(SnapshotCommand::BeginCut(cut.clone())).await?;
-        // Closed volumes do not change, so the cut of a single session is a point for all.
+        // Other volumes do not change, so the cut of a single session is a point for all.
         let steps: &[Hold] =
             if open.len() > 1 { &[Hold::Holding, Hold::Released] } else { &[Hold::None] };
         for hold in steps {
             self.bring(permit, &open, *hold).await?;
         }
+        self.ensure_unwritten(&silent, until).await?;
+
         for part in cut.parts.iter().filter(|part| part.name.is_none()) {
-            self.readers.lock().grant(part.id, Reader::Cutter, now());
+            self.readers.lock().grant(part.id, Reader::Cutter, Instant::now().into_std());
         }
-        Ok(self.log(SnapshotCommand::FinishCut(cut)).await?)
+        let ids = cut.parts.iter().map(|part| part.id).collect();
+        self.log(SnapshotCommand::FinishCut(cut)).await?;
+        Ok(Cut { ids, existed: false, has_silent_session })
+    }
+
+    /// The sessions that will not answer. They are found first, so that no guest is held for them.
+    async fn silent_among(
+        &self,
+        permit: &CutPermit<'_>,
+        open: &[Part],
+        origin: Origin,
+        force: bool,
+    ) -> Vec<Part> {
+        let (mut expired, leased): (Vec<Part>, Vec<Part>) =
+            open.iter().cloned().partition(|part| self.has_expired(part));
+        if origin == Origin::Round {
+            expired.extend(self.find_silent(permit, &leased, Instant::now() + PROBE_LIMIT).await);
+            return expired;
+        }
+
+        match open.len() {
+            _ if force => expired,
+            // No other guest is held while the cut waits for it.
+            ..=1 => Vec::new(),
+            _ => self.find_silent(permit, &expired, Instant::now() + PATIENCE).await,
+        }
+    }
+
+    /// Cuts and seals the first snapshots of silent sessions. `cut` then makes their second ones.
+    async fn cut_silent(
+        &self,
+        silent: &[Part],
+        cut: &mut commands::Cut,
+        until: Instant,
+    ) -> Result<(), Refusal> {
+        self.context.metrics.snapshots.attempt("silent");
+        self.context.meta_log.peek(|state| {
+            ensure_no_file_system(state, silent)?;
+            // Its gateway may have segments that the rows lack.
+            let mut volumes = silent.iter().filter_map(|part| state.volume(part.id.volume));
+            volumes.find(|it| state.is_unheard(it)).map(unheard).map_or(Ok(()), Err)
+        })?;
+
+        let first = commands::Cut { parts: silent.to_vec(), ..cut.clone() };
+        self.log(SnapshotCommand::BeginCut(first)).await?;
+        self.seal(silent, until).await?;
+
+        for part in cut.parts.iter_mut().filter(|part| silent.contains(part)) {
+            part.id.era = part.next_era();
+        }
+        Ok(())
     }
 
     /// Brings all sessions to the next era, with this hold.
@@ -369,6 +438,9 @@ impl Snapshots {
     /// `Unavailable` from an old copy.
     pub(crate) async fn follow(&self, sessions: &[SessionEra]) -> Result<Orders, Refusal> {
         self.context.ensure_newest()?;
+        self.note_eras(sessions);
+        self.coordinator.note_call(sessions);
+
         let until = Instant::now() + FOLLOW_LIMIT;
         let mut listener =
             self.coordinator.listen(sessions.iter().map(|told| told.volume).collect());
@@ -383,7 +455,10 @@ impl Snapshots {
                     .filter_map(|told| self.coordinator.follow(*told, era(told)))
                     .collect()
             });
-            if !orders.is_empty() || listener.next(until).await.is_none() {
+            if !orders.is_empty()
+                || self.coordinator.is_probed(sessions)
+                || listener.next(until).await.is_none()
+            {
                 return Ok(self.coordinator.with_releases(orders));
             }
         }
@@ -431,10 +506,7 @@ fn ensure_no_file_system(state: &MetaState, silent: &[Part]) -> Result<(), Refus
 
 /// Checks that it is of use to wait for the gateway of a part.
 fn may_answer(state: &MetaState, part: &Part) -> Result<(), Refusal> {
-    if state
-        .volume(part.id.volume)
-        .is_none_or(|volume| volume.epoch != part.epoch || volume.session.is_none())
-    {
+    if !is_open(state, part) {
         return Err(Refusal::conflict(format!(
             "the volume was opened or closed meanwhile: name={}",
             state.title(part.id)
@@ -465,10 +537,10 @@ fn wanted(
     let resolve = |name: &VolumeName| {
         // A repeated call finds its snapshot even if the volume was deleted since.
         let kept = match origin {
-            Origin::Hidden => None,
+            Origin::Hidden | Origin::Round => None,
             _ => if_found(state.snapshot_named(name))?.map(|(id, _)| id.volume),
         };
-        let split = name.snapshot().filter(|_| origin != Origin::Hidden);
+        let split = name.snapshot().filter(|_| !origin.is_hidden());
         let (volume, snapshot) =
             split.map_or((name.clone(), None), |(volume, snapshot)| (volume, Some(snapshot)));
         let id = state

@@ -58,6 +58,14 @@ struct Entry {
     answer: Option<Hold>,
     /// All orders of its cut.
     group: Arc<[SessionEra]>,
+    /// The session that is asked to report, until it or a newer one has.
+    probed: Option<Epoch>,
+}
+
+impl Entry {
+    fn awaits_report(&self, told: &SessionEra) -> bool {
+        self.probed.is_some_and(|epoch| epoch <= told.epoch)
+    }
 }
 
 pub(super) struct CutCoordinator {
@@ -96,6 +104,25 @@ impl CutCoordinator {
 
     pub(super) fn is_taken(&self, volume: VolumeId) -> bool {
         self.entries.lock().contains_key(&volume)
+    }
+
+    /// Notes that a new call of a gateway has arrived.
+    pub(super) fn note_call(&self, sessions: &[SessionEra]) {
+        let mut entries = self.entries.lock();
+        for told in sessions {
+            if let Some(entry) = entries.get_mut(&told.volume).filter(|it| it.awaits_report(told)) {
+                entry.probed = None;
+                self.announce(told.volume);
+            }
+        }
+    }
+
+    /// Whether a call that waits must be answered, so that its gateway calls again.
+    pub(super) fn is_probed(&self, sessions: &[SessionEra]) -> bool {
+        let entries = self.entries.lock();
+        sessions
+            .iter()
+            .any(|told| entries.get(&told.volume).is_some_and(|it| it.awaits_report(told)))
     }
 
     /// Notes how a session is, and tells how it is to be instead. `era` is the volume's, if the
@@ -189,9 +216,21 @@ impl CutPermit<'_> {
                 order,
                 answer: entry.answer.filter(|_| goes_on),
                 group: Arc::clone(&group),
+                probed: None,
             };
             self.coordinator.announce(*volume);
         }
+    }
+
+    /// Asks a session to report. A call that waits already does not show that its gateway lives.
+    pub(super) fn probe(&self, volume: VolumeId, epoch: Epoch) {
+        self.coordinator.entries.lock().entry(volume).or_default().probed = Some(epoch);
+        self.coordinator.announce(volume);
+    }
+
+    /// Whether a session has reported since its probe.
+    pub(super) fn has_reported(&self, volume: VolumeId) -> bool {
+        self.coordinator.entries.lock().get(&volume).is_some_and(|it| it.probed.is_none())
     }
 
     /// The hold of a session, once it has reached the era of its order.

@@ -27,7 +27,7 @@ const RANGES_MAX: usize = 1 << 16;
 /// Longest time for a page. Callers wait for 10 s.
 const PAGE_LIMIT: Duration = Duration::from_secs(8);
 /// Pause before the members of a copyset are asked again, as during an election.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Which page of which diff.
 pub(crate) struct DiffQuery {
@@ -141,26 +141,47 @@ impl Snapshots {
         Ok(window.page(&chunks, if query.limit == 0 { RANGES_MAX } else { query.limit }))
     }
 
-    /// Asks each member of a copyset at most once.
     async fn diff_in(
         &self,
         copyset: CopysetId,
         window: &Window,
     ) -> Result<Vec<ChunkDiff>, CopysetFault> {
+        let DiffCursor { volume, older, newer, offset } = window.start;
+        let first = ChunkId { volume, index: locate(offset).0 };
+        let answer = self.compare_chunks(copyset, first, older, newer).await;
+
+        let mut chunks = answer.map_err(|fault| CopysetFault { copyset, fault })?;
+        // Reads find a chunk nowhere else.
+        chunks.retain(|chunk| window.copyset_of(chunk) == Some(copyset));
+        Ok(chunks)
+    }
+
+    /// Has a copyset seal the newer snapshot, and compare [`DIFF_CHUNKS`] chunks. Asks each member
+    /// at most once.
+    pub(super) async fn compare_chunks(
+        &self,
+        copyset: CopysetId,
+        first: ChunkId,
+        older: Era,
+        newer: Era,
+    ) -> Result<Vec<ChunkDiff>, Fault> {
         let cluster = self.context.meta_log.peek(|state| state.cluster().to_owned());
-        let command = window.command(copyset);
+        let command = ChunkCommand {
+            copyset,
+            chunk: first,
+            op: ChunkOp::Diff,
+            range: ChunkRange::whole(),
+            fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
+            view: View { era: newer, snapshot: true, layered: false },
+        };
+
         for server in self.members(copyset) {
-            match self.diff_client.ask(&cluster, &server, &command, window.start.older).await {
-                Ok(mut chunks) => {
-                    // Reads find a chunk nowhere else.
-                    chunks.retain(|chunk| window.copyset_of(chunk) == Some(copyset));
-                    return Ok(chunks);
-                }
+            match self.diff_client.ask(&cluster, &server, &command, older).await {
                 Err(Fault::Unavailable(_)) => {}
-                Err(fault) => return Err(CopysetFault { copyset, fault }),
+                answer => return answer,
             }
         }
-        Err(CopysetFault { copyset, fault: UNREACHABLE })
+        Err(UNREACHABLE)
     }
 
     /// The members of a copyset, its leader first.
@@ -234,17 +255,6 @@ impl Window {
             window.stripes.extend(segment.map(|segment| (index, segment.stripe().to_vec())));
         }
         Ok(window)
-    }
-
-    fn command(&self, copyset: CopysetId) -> ChunkCommand {
-        ChunkCommand {
-            copyset,
-            chunk: ChunkId { volume: self.start.volume, index: locate(self.start.offset).0 },
-            op: ChunkOp::Diff,
-            range: ChunkRange::whole(),
-            fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
-            view: View { era: self.start.newer, snapshot: true, layered: false },
-        }
     }
 
     fn copyset_of(&self, chunk: &ChunkDiff) -> Option<CopysetId> {

@@ -1,7 +1,7 @@
 //! Asks a copyset where its chunks differ between two snapshots. It is the only request that a
 //! metadata server sends to chunkservers, and no data comes back.
 //!
-//! Called by `diff`. Must never know: names, pages.
+//! Called by `diff`, also for `silent_sessions`. Must never know: names, pages.
 
 use crate::ops::address_book::PeerAddress;
 use bytes::Bytes;

@@ -145,3 +145,16 @@ async fn only_force_takes_a_volume_and_only_from_a_silent_gateway() {
     }
     assert!(!lab.open("b", None).await.unwrap().given_back, "the next gateway must fence");
 }
+
+#[tokio::test]
+async fn no_guest_is_held_for_a_gateway_whose_lease_has_run_out() {
+    let lab = Lab::new(SHORT).await;
+    let (a, _) = (lab.write("a").await, lab.write("b").await);
+    until(async || lab.get("b").await.unwrap().session.unwrap().lease_left_ms == 0).await;
+
+    let cut = lab.begin("a@s b@s", false);
+    while !cut.is_finished() {
+        assert_eq!(lab.follow(a).await, None);
+    }
+    in_use(cut.await.unwrap(), "count=1 volumes=b (gateway g)");
+}
