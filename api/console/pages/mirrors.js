@@ -4,8 +4,9 @@ import { usePages } from "../api.js";
 import { bytes, duration } from "../format.js";
 import { Badge, Card, Empty, Page, Table, html, none, prose, volumeHash } from "../widgets.js";
 
-function State({ mirror: { state, problem } }) {
-  const text = state === "mirroring" && problem ? "behind" : state.replace("_", " ");
+function State({ mirror: { state, problem, difference } }) {
+  const trouble = problem === difference ? "differs" : "behind";
+  const text = state === "mirroring" && problem ? trouble : state.replace("_", " ");
   const tone = state === "split_brain" ? "bad" : problem || state !== "mirroring" ? "warn" : "good";
   return html`<${Badge} tone=${tone}>${text}<//>`;
 }

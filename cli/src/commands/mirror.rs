@@ -159,6 +159,21 @@ fn report_verification(mirror: &Mirror, output: Output) -> anyhow::Result<()> {
     output.print(mirror, |_| format!("the point of {name} is equal here and at site {site}"))
 }
 
+/// Warns that a volume which was renamed keeps its mirror.
+pub(super) async fn warn_of_rename(
+    client: &MdsClient,
+    old: &VolumeName,
+    new: &VolumeName,
+    output: Output,
+) {
+    if let Some(Mirror { name, site, .. }) = client.mirror_of(new).await.filter(|_| old != new) {
+        output.warn(&format!(
+            "the mirror {name} goes on with {new}, and not with another volume that gets the name \
+             {old}; names stay at their site, so see that site {site} calls it {new} too"
+        ));
+    }
+}
+
 /// A line for the cluster's status, if it has mirrors.
 pub(super) async fn summary(client: &MdsClient) -> Option<String> {
     // An older metadata server refuses the call.
@@ -182,8 +197,9 @@ fn list(mirrors: &[Mirror]) -> String {
             count => format!("{} and {} more", mirror.volumes[0], count - 1),
         };
         let state = match &mirror.state {
-            MirrorState::Mirroring if !mirror.problem.is_empty() => "behind".to_owned(),
+            MirrorState::Mirroring if mirror.obstacle().is_some() => "behind".to_owned(),
             MirrorState::Mirroring if mirror.verifying => "verifying".to_owned(),
+            MirrorState::Mirroring if !mirror.difference.is_empty() => "differs".to_owned(),
             state => state.as_str().replace('_', " "),
         };
         vec![
@@ -198,8 +214,11 @@ fn list(mirrors: &[Mirror]) -> String {
     };
     let titles = ["mirror", "role", "other site", "recovery point", "unsent", "state", "volumes"];
     let mut text = table(&titles, &[3, 4], mirrors.iter().map(row)).trim_end().to_owned();
-    for mirror in mirrors.iter().filter(|mirror| !mirror.problem.is_empty()) {
-        text += &format!("\n\n{}: {}", mirror.name, mirror.problem);
+    for mirror in mirrors {
+        let difference = Some(mirror.difference.as_str()).filter(|it| !it.is_empty());
+        for problem in mirror.obstacle().into_iter().chain(difference) {
+            text += &format!("\n\n{}: {problem}", mirror.name);
+        }
     }
     text
 }

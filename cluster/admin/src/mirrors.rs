@@ -16,9 +16,16 @@ plain_message! { Mirror {
     name: String, site: String, role: MirrorRole as String, generation: u64, volumes: Vec<String>,
     every_ms: u64, state: MirrorState as String, point_age_ms: Option<u64>, unsent_bytes: u64,
     problem: String, peer_role: MirrorRole as String, peer_in_use: String, verifying: bool,
-    verified_unix_ms: Option<u64>, differing_bytes: u64
+    verified_unix_ms: Option<u64>, differing_bytes: u64, difference: String
 } }
 plain_message! { MirrorReply { changed: bool, warnings: Vec<String>; mirror: Mirror } }
+
+impl Mirror {
+    /// The problem, unless that is only the difference, which stops no round.
+    pub fn obstacle(&self) -> Option<&str> {
+        Some(self.problem.as_str()).filter(|it| !it.is_empty() && *it != self.difference)
+    }
+}
 
 /// How other sites reach this cluster.
 #[derive(Clone, Debug, Serialize)]
@@ -91,6 +98,12 @@ impl MdsClient {
     pub async fn mirrors(&self) -> Result<Vec<Mirror>> {
         let asked = self.look(pb::mirrors::List, pb::ListMirrorsRequest {});
         Ok(plain_list(asked.await?.mirrors))
+    }
+
+    /// The mirror that has a volume. Also `None` if the caller may not list mirrors.
+    pub async fn mirror_of(&self, volume: &VolumeName) -> Option<Mirror> {
+        let has_it = |mirror: &Mirror| mirror.volumes.iter().any(|it| it == volume.as_str());
+        self.mirrors().await.ok()?.into_iter().find(has_it)
     }
 
     /// Adds a mirror, unless it exists as asked. A worker then has its standby created.

@@ -12,6 +12,9 @@ use spline_types::{
     ByteSize, Epoch, Level, OnUnavailable, VolumeId, VolumeKind, VolumeLimits, VolumeName,
 };
 
+/// The bits of a generation that are the mark of a cluster. No epoch reaches them.
+const MARK_BITS: u64 = 0xffff << 48;
+
 impl MetaState {
     /// The file systems outside the trash, by id.
     pub fn file_systems(&self) -> impl Iterator<Item = &Volume> {
@@ -30,6 +33,28 @@ impl MetaState {
         }
         self.require_file_systems()?;
         ensure_servable(&new.name, new.size, new.on_unavailable, new.limits)
+    }
+
+    /// What tells the generations of this cluster from those of another, which may have given the
+    /// same id to the same file system. Its mounts would otherwise go on here. 0 below level 7.
+    fn generation_mark(&self) -> u64 {
+        if self.level() < Level::SPACE {
+            return 0;
+        }
+        let hash = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, self.cluster().as_bytes());
+        (hash & MARK_BITS).max(1 << MARK_BITS.trailing_zeros())
+    }
+
+    /// Gives the file systems among these volumes the mark of this cluster, unless they have one.
+    pub(super) fn mark_generations(&mut self, volumes: &[VolumeId]) {
+        let mark = self.generation_mark();
+        for id in volumes.iter().filter(|_| mark != 0) {
+            let row = self.volume(*id).and_then(|it| it.attributes.file_system);
+            if let Some(row) = row.filter(|it| it.generation & MARK_BITS == 0) {
+                let marked = FileSystem { generation: row.generation | mark, ..row };
+                self.change_volume(*id, |volume| volume.attributes.file_system = Some(marked));
+            }
+        }
     }
 
     pub(super) fn adopt_file_system(&mut self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
@@ -82,7 +107,8 @@ impl Volume {
     /// Ends all mounts, for the rollback or the loss that has taken this epoch.
     pub(super) fn raise_generation(&mut self, epoch: Epoch) {
         if let Some(file_system) = &mut self.attributes.file_system {
-            file_system.generation = file_system.generation.max(epoch.get());
+            let mark = file_system.generation & MARK_BITS;
+            file_system.generation = file_system.generation.max(mark | epoch.get());
         }
         self.reopen_tier();
     }

@@ -2,12 +2,16 @@
 //! messages and blocks.
 //!
 //! Parts: `state_exchange` draws conclusions from the other side's state, `roles` has what
-//! operators order, `primary` and `standby` have the two ends of a round.
+//! operators order, `primary` and `standby` have the two ends of a round,
+//! `differences` compares the volumes of the two sides.
 
+mod differences;
 mod primary;
 mod roles;
 mod standby;
 mod state_exchange;
+
+pub use differences::{Ownership, VolumeSummary};
 
 use super::MetaState;
 use super::access::Operation;
@@ -224,9 +228,14 @@ impl MetaState {
         change: &MirrorChange,
         now_ms: u64,
     ) -> Result<(), Refusal> {
+        // A restored standby may be the primary, and have mounts.
+        let is_copy = mirror.role == Role::Standby && !mirror.is_restored();
+        let copies = if is_copy { mirror.volumes.clone() } else { Vec::new() };
+
         let row = &mut mirror;
         match *change {
             MirrorChange::Remove => {
+                self.mark_generations(&copies);
                 self.remove_mirror(mirror, now_ms);
                 return Ok(());
             }
@@ -249,6 +258,7 @@ impl MetaState {
             MirrorChange::Advance(attempt, position) => self.advance(row, attempt, position)?,
             MirrorChange::Commit(attempt) => self.commit(row, attempt, now_ms)?,
         }
+        self.mark_generations(&copies);
         self.put_mirror(mirror);
         Ok(())
     }

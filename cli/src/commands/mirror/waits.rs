@@ -36,7 +36,7 @@ impl<'a> Watch<'a> {
         let found = self.client.mirrors().await?.into_iter().find(|it| it.name == self.name);
         let mirror = found.context("the mirror was removed meanwhile")?;
 
-        if mirror.problem.is_empty() || mirror.unsent_bytes != self.unsent_bytes {
+        if mirror.obstacle().is_none() || mirror.unsent_bytes != self.unsent_bytes {
             self.well_at = Instant::now();
         }
         self.unsent_bytes = mirror.unsent_bytes;
@@ -54,7 +54,7 @@ impl<'a> Watch<'a> {
 }
 
 fn problem_of(mirror: &Mirror) -> String {
-    match mirror.problem.as_str() {
+    match mirror.obstacle().unwrap_or_default() {
         "" if mirror.state == MirrorState::Paused => "it is paused".to_owned(),
         "" => format!("site {} does not answer", mirror.site),
         problem => problem.to_owned(),
@@ -123,7 +123,8 @@ pub(super) async fn until_primary(
             _ if has_begun => watch.show(&mut progress),
             _ if is_late && !volume.is_empty() => bail!(
                 "site {site} stays the primary, because a volume is in use there; end its exports \
-                 and mounts, and try again: volume={volume}"
+                 and mounts, and try again: volume={volume}{}",
+                mirror.obstacle().map(|it| format!("\n{it}")).unwrap_or_default()
             ),
             _ if is_late => bail!(
                 "site {site} has not stepped down: {problem}; only if that site is lost, add --force"

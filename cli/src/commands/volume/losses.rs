@@ -2,8 +2,9 @@
 
 use crate::ui::output::{Output, table};
 use spline_admin::MdsClient;
+use spline_admin::mirrors::Mirror;
 use spline_admin::salvage::Losses;
-use spline_admin::states::Verdict;
+use spline_admin::states::{MirrorRole, MirrorState, Verdict};
 use spline_types::VolumeName;
 
 pub(super) async fn show(
@@ -12,7 +13,11 @@ pub(super) async fn show(
     output: Output,
 ) -> anyhow::Result<()> {
     let is_file_system = is_file_system(client, name).await;
-    output.print(&client.losses(name).await?, |losses| human(name, losses, is_file_system))
+    let losses = client.losses(name).await?;
+    if losses.verdict != Verdict::Intact {
+        warn_of_standby(client, name, losses.accepted, output).await;
+    }
+    output.print(&losses, |losses| human(name, losses, is_file_system))
 }
 
 pub(super) async fn accept(
@@ -28,9 +33,28 @@ pub(super) async fn accept(
     } else {
         "restart its exports, and check its file systems first".to_owned()
     };
-    output.print(&client.accept_volume_loss(name).await?, |_| {
-        format!("{name} can be written; {next}")
-    })
+    let volume = client.accept_volume_loss(name).await?;
+    warn_of_standby(client, name, true, output).await;
+    output.print(&volume, |_| format!("{name} can be written; {next}"))
+}
+
+/// Names the standby of a volume, unless rounds have gone on since its loss was accepted.
+async fn warn_of_standby(
+    client: &MdsClient,
+    volume: &VolumeName,
+    is_accepted: bool,
+    output: Output,
+) {
+    let Some(Mirror { name, site, role, state, .. }) = client.mirror_of(volume).await else {
+        return;
+    };
+    if role != MirrorRole::Standby && (!is_accepted || state == MirrorState::Paused) {
+        output.warn(&format!(
+            "the standby of {volume} at site {site} may be the better copy: look at it there with \
+             spline mirror test {name} PREFIX; once the loss is accepted, the mirror stays paused \
+             until spline mirror resume {name}, which replaces the standby"
+        ));
+    }
 }
 
 async fn is_file_system(client: &MdsClient, name: &VolumeName) -> bool {

@@ -138,6 +138,7 @@ kinds! {
     NoFileServer = "no_file_server", Warning, "a file server runs, or none is needed";
     SiteUnreached = "site_unreached", Warning, "all sites are reached";
     MirrorBehind = "mirror_behind", Warning, "no mirror is behind";
+    MirrorDiffers = "mirror_differs", Warning, "both sides of all mirrors have the same volumes";
     SplitBrain = "split_brain", Critical, "no mirror has two primaries";
 }
 

@@ -1,10 +1,12 @@
 //! Operations on mirrors for operators.
 //!
 //! Called by [`crate::service`]. [`spline_metadata::mirrors`] has the rules. Parts: [`rounds`]
-//! serves the workers, [`space`] leaves room for guests. Must never know: generated types.
+//! serves the workers, [`space`] leaves room for guests, `stale_sessions` ends the sessions that a
+//! restart has left. Must never know: generated types.
 
 pub(crate) mod rounds;
 pub(crate) mod space;
+mod stale_sessions;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
@@ -16,6 +18,7 @@ use spline_metadata::access::Operation;
 use spline_metadata::command::Command;
 use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand};
 use spline_metadata::mirrors::MIRROR_VOLUMES_MAX;
+use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Role, ShortName};
 use spline_metadata::refusal::Refusal;
 use spline_types::ordered::set_of;
@@ -132,7 +135,24 @@ pub(crate) async fn set_paused(
 pub(crate) async fn verify(context: &Context, name: &ShortName) -> Result<Changed, Refusal> {
     let mirror = find(context, name).await?;
     change(context, mirror.id, MirrorChange::Verify).await?;
-    Ok((!mirror.verification.is_due).into())
+    let warnings = Vec::from_iter(difference(context, &mirror));
+    Ok(Changed { is_change: !mirror.verification.is_due, warnings })
+}
+
+/// Pauses a primary before the loss of one of its volumes is accepted. Its next round would replace
+/// the standby, which may be the better copy.
+///
+/// # Errors
+/// `Unavailable`.
+pub(crate) async fn pause_for_loss(context: &Context, volume: &Volume) -> Result<(), Refusal> {
+    let running = context.meta_log.peek(|state| {
+        let mirror = volume.unaccepted_loss().and(state.mirrors().of_volume(volume.id))?;
+        (mirror.role != Role::Standby && mirror.pause.is_none()).then_some(mirror.id)
+    });
+    let Some(id) = running else { return Ok(()) };
+
+    context.may_decide().await?;
+    change(context, id, MirrorChange::Pause).await
 }
 
 /// Clones the point of a mirror, under names with a prefix. A tenant's clones stay with the tenant,
@@ -192,10 +212,14 @@ pub(crate) async fn promote(
     if mirror.role == Role::Primary {
         return Ok(false.into());
     }
+
+    let mut warnings = Vec::from_iter(difference(context, &mirror));
     if force {
+        warnings.extend(use_at_primary(context, &mirror));
         change(context, mirror.id, MirrorChange::Promote).await?;
         tracing::warn!(mirror = %name, "this side is the primary by force, as an operator has asked");
-        return Ok(Changed { is_change: true, warnings: Vec::from_iter(doubt(context, &mirror)) });
+        warnings.extend(doubt(context, &mirror));
+        return Ok(Changed { is_change: true, warnings });
     }
 
     let why_not = if mirror.role == Role::Demoting {
@@ -207,7 +231,7 @@ pub(crate) async fn promote(
     } else {
         ensure_can_receive(context, &mirror)?;
         context.mirrors().of(mirror.id).asked = Some(Instant::now());
-        return Ok(true.into());
+        return Ok(Changed { is_change: true, warnings });
     };
     Err(Refusal::precondition(format!("{why_not}, see spline mirror ls: mirror={name}")))
 }
@@ -239,15 +263,39 @@ pub(crate) async fn demote(
         return Ok(false.into());
     }
 
+    if mirror.split.is_some() && !force {
+        stale_sessions::end(leadership, &mirror).await?;
+    }
+
     let mut epochs = Vec::new();
     for id in mirror.volumes.iter().filter(|_| mirror.split.is_some()) {
         file_systems::await_closed(context, |state| state.volume(*id)).await;
         let info = leadership.volumes.get_by_id(*id).await?;
         leadership.volumes.permit(&info, Operation::Demote, force)?;
-        leadership.snapshots.prepare_rollback(&info.volume, force).await?;
+        // No export can show whether a gateway from before a restore still writes, because this
+        // side may take none. The rollback fences such a gateway, and a snapshot keeps its writes.
+        leadership.snapshots.prepare_rollback(&info.volume, true).await?;
         epochs.push(info.volume.epoch);
     }
     change(context, mirror.id, MirrorChange::Demote(epochs)).await.map(|()| true.into())
+}
+
+/// The warning that the volumes of the two sides differ in more than their data.
+fn difference(context: &Context, mirror: &Mirror) -> Option<String> {
+    context.meta_log.peek(|state| context.mirrors().difference(state, mirror))
+}
+
+/// The warning for a promotion by force while guests may run at the other site.
+fn use_at_primary(context: &Context, mirror: &Mirror) -> Option<String> {
+    let peer = context.mirrors().peer(mirror.id, Instant::now())?.clone();
+    let is_primary = peer.side.is_some_and(|side| side.role == Role::Primary);
+    (is_primary && !peer.in_use.is_empty()).then(|| {
+        format!(
+            "site {} was heard a moment ago: it is the primary too, and has {} in use; its guests \
+             go on, and nothing that they write arrives here; stop them before you start any here",
+            mirror.site, peer.in_use
+        )
+    })
 }
 
 /// The warning for whoever begins to use a side that may have no whole point.

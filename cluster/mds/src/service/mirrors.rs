@@ -122,6 +122,7 @@ fn reply(context: &Context, name: &ShortName, changed: Changed) -> pb::MirrorRep
 
 fn message(context: &Context, state: &MetaState, mirror: &Mirror) -> pb::Mirror {
     let info = MirrorInfo::of(state, &mut context.mirrors(), mirror, Instant::now(), unix_ms());
+    let difference = context.mirrors().difference(state, mirror).unwrap_or_default();
     let peer = info.peer.unwrap_or_default();
     pb::Mirror {
         name: mirror.name.to_string(),
@@ -133,11 +134,12 @@ fn message(context: &Context, state: &MetaState, mirror: &Mirror) -> pb::Mirror 
         state: info.state.to_owned(),
         point_age_ms: info.point_age.map(millis),
         unsent_bytes: info.unsent_bytes,
-        problem: info.problem.unwrap_or_default(),
+        problem: info.problem.unwrap_or_else(|| difference.clone()),
         peer_role: peer.side.map_or("", |side| side.role.name()).to_owned(),
         peer_in_use: peer.in_use,
         verifying: mirror.verification.is_due,
         verified_unix_ms: mirror.verification.ended_ms,
         differing_bytes: mirror.verification.differing_bytes,
+        difference,
     }
 }

@@ -5,6 +5,7 @@ use crate::command::Command;
 use crate::command::mirrors::Round;
 use crate::command::snapshots::{NewVolume, SnapshotCommand};
 use crate::moves::lab::{Lab, SIZE, nvme_export};
+use crate::record::file_systems::FileSystem;
 use crate::record::mirrors::{Content, PointId, Position};
 use crate::record::salvage::Loss;
 use crate::refusal::RefusalKind;
@@ -341,4 +342,51 @@ fn a_pause_ends_a_verification_and_keeps_a_standby_from_taking_over() {
     b.change(MirrorChange::Pause).expect("paused");
     b.meet(a.side());
     assert_eq!(b.side().role, Role::Standby);
+}
+
+#[test]
+fn from_level_7_on_a_promoted_file_system_has_a_generation_that_the_other_site_lacks() {
+    let promoted = |cluster: &str, level| {
+        let (_, mut b) = pair();
+        b.0.counters.cluster = cluster.to_owned();
+        b.0.counters.level = level;
+        let id = b.row("prod/db").id;
+        b.0.change_volume(id, |row| row.attributes.file_system = Some(FileSystem::default()));
+        b.change(MirrorChange::Promote).expect("promoted");
+        b
+    };
+    let generation = |lab: &Lab| lab.row("prod/db").file_system().generation;
+    assert_eq!(generation(&promoted("b", Level::MIRRORS)), 0);
+
+    let (mut b, c) = (promoted("b", Level::SPACE), promoted("c", Level::SPACE));
+    let first = generation(&b);
+    assert!(first != 0 && first != generation(&c));
+
+    let point = b.0.point_of(b.mirror()).expect("a point");
+    b.0.order_rollback(point[0]);
+    assert_eq!(generation(&b), first + b.row("prod/db").epoch.get(), "a rollback still raises it");
+}
+
+#[test]
+fn both_sides_name_what_differs_beside_the_data() {
+    let (a, b) = pair();
+    let same = a.0.summary_of(&a.row("prod/db"));
+    let says = |lab: &Lab, theirs: &VolumeSummary| {
+        lab.0.difference_from(lab.mirror(), std::slice::from_ref(theirs)).unwrap_or_default()
+    };
+    assert_eq!([says(&a, &same), says(&b, &same)], ["", ""]);
+    assert_eq!(a.0.difference_from(a.mirror(), &[]), None, "an older build tells nothing");
+
+    let renamed = VolumeSummary { name: "old".parse().expect("a name"), ..same.clone() };
+    let ownership = Ownership { has_tenant: true, key_has_tenant: false };
+    let of_tenant = VolumeSummary { ownership, ..same.clone() };
+    for lab in [&a, &b] {
+        assert!(says(lab, &renamed).contains("prod/db is called old at site other"));
+        assert!(says(lab, &of_tenant).contains("to a tenant at site other"));
+    }
+
+    let [smaller, larger] = [SIZE / 2, 2 * SIZE].map(|size| VolumeSummary { size, ..same.clone() });
+    assert!(says(&a, &larger).ends_with("at this site: spline volume resize prod/db 2097152"));
+    assert!(says(&b, &smaller).ends_with("at site other: spline volume resize prod/db 1048576"));
+    assert_eq!([says(&a, &smaller), says(&b, &larger)], ["", ""], "a round makes it grow");
 }

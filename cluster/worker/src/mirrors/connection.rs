@@ -47,6 +47,10 @@ pub(super) struct Connection {
     progress: Arc<Notify>,
     /// The revision of this cluster's policy that the other end has got.
     told_revision: Option<u64>,
+    /// The summaries of a mirror's volumes that the other end has got, and that it has sent. They
+    /// travel only when they change, so that a side stays as short as a heartbeat.
+    told_summaries: Vec<pb::VolumeSummary>,
+    heard_summaries: Vec<pb::VolumeSummary>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -67,6 +71,16 @@ fn encode(kind: Option<Kind>) -> Vec<u8> {
     frame.extend((message.encoded_len() as u32).to_be_bytes());
     message.encode(&mut frame).expect("a vector has room");
     frame
+}
+
+/// `None` unless the message has a side with volumes.
+fn summaries_of(kind: &mut Kind) -> Option<&mut Vec<pb::VolumeSummary>> {
+    match kind {
+        Kind::Side(side) | Kind::Mark(pb::MirrorMark { side: Some(side), .. }) => {
+            (side.volumes > 0).then_some(&mut side.summaries)
+        }
+        _ => None,
+    }
 }
 
 /// The error for a message that does not fit.
@@ -97,7 +111,18 @@ impl Connection {
             ended.send_replace(Some(format!("{error:#}")));
         });
         let (site, end) = (Arc::clone(site), ConnectionEnd(end));
-        Self { site, peer, outbox, inbox, end, progress, told_revision: None, _task }
+        Self {
+            site,
+            peer,
+            outbox,
+            inbox,
+            end,
+            progress,
+            told_revision: None,
+            told_summaries: Vec::new(),
+            heard_summaries: Vec::new(),
+            _task,
+        }
     }
 
     pub(super) fn end(&self) -> ConnectionEnd {
@@ -110,8 +135,14 @@ impl Connection {
     }
 
     /// Returns when the message is queued.
-    pub(super) async fn send(&mut self, kind: Kind) -> Result<()> {
+    pub(super) async fn send(&mut self, mut kind: Kind) -> Result<()> {
         self.site.accepts(&self.peer)?;
+        match summaries_of(&mut kind) {
+            Some(summaries) if *summaries == self.told_summaries => summaries.clear(),
+            Some(summaries) => self.told_summaries.clone_from(summaries),
+            None => {}
+        }
+
         match self.outbox.send(encode(Some(kind))).await {
             Ok(()) => Ok(()),
             Err(_) => Err(self.end.wait().await),
@@ -119,7 +150,12 @@ impl Connection {
     }
 
     pub(super) async fn receive(&mut self) -> Result<Kind> {
-        let Some(kind) = self.inbox.recv().await else { return Err(self.end.wait().await) };
+        let Some(mut kind) = self.inbox.recv().await else { return Err(self.end.wait().await) };
+        match summaries_of(&mut kind) {
+            Some(summaries) if summaries.is_empty() => summaries.clone_from(&self.heard_summaries),
+            Some(summaries) => self.heard_summaries.clone_from(summaries),
+            None => {}
+        }
         self.site.accepts(&self.peer).map(|()| kind)
     }
 

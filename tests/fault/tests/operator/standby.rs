@@ -2,7 +2,7 @@
 
 use crate::guest::{Address, verify};
 use crate::model::Content;
-use crate::site::Site;
+use crate::site::{ROOMY, Site};
 use anyhow::{Context, ensure};
 use spline_fault::operator::{insist, list};
 use spline_harness::line::Line;
@@ -39,7 +39,10 @@ impl Standby {
         let line = Line::new(Duration::ZERO);
         first.cluster.add_site("b", (&cluster, &worker), &line)?;
         cluster.add_site("a", (&first.cluster, &first.worker), &line)?;
-        Ok(Self { worker, _file_server, cluster, count: 0 })
+
+        let standby = Self { worker, _file_server, cluster, count: 0 };
+        standby.run(&format!("tenant add t {ROOMY}"))?;
+        Ok(standby)
     }
 
     pub(crate) fn run(&self, line: &str) -> anyhow::Result<serde_json::Value> {
@@ -62,14 +65,16 @@ impl Standby {
         Ok(self.cluster.mirror(MIRROR)?["volumes"][0].as_str().context("no volume")?.to_owned())
     }
 
-    pub(crate) fn new_name(&mut self) -> String {
+    /// A name of the same tenant as this one.
+    fn new_name(&mut self, old: &str) -> String {
         self.count += 1;
-        format!("v{}", self.count)
+        let prefix = old.find('/').map_or("", |slash| &old[..=slash]);
+        format!("{prefix}v{}", self.count)
     }
 
     /// The receiver may have it open for a moment, so this is repeated.
     pub(crate) fn rename(&mut self, name: &str) -> anyhow::Result<()> {
-        let line = format!("volume rename {name} {}", self.new_name());
+        let line = format!("volume rename {name} {}", self.new_name(name));
         spline_harness::wait_calmly(&line, Duration::from_secs(30), || self.run(&line).map(Some))
             .map(drop)
     }
@@ -77,7 +82,8 @@ impl Standby {
     /// Checks that the next point has this content.
     pub(crate) fn check_point(&mut self, content: &Content) -> anyhow::Result<()> {
         self.cluster.wait_for_point(MIRROR)?;
-        let prefix = self.new_name();
+        let volume = self.volume()?;
+        let prefix = self.new_name(&volume);
         let clones = self.run(&format!("mirror test {MIRROR} {prefix}-"))?;
         self.check(list(&clones["volumes"])[0].as_str().context("no clone")?, content)
     }

@@ -11,12 +11,13 @@ use super::Progress;
 use super::calls::Calls;
 use super::servers::Servers;
 use crate::cluster::{Cluster, Role};
+use crate::kernel::HostId;
 use crate::plan::{chance, one_of, up_to};
 use crate::{coverage, faults, trace};
 use anyhow::{Context, ensure};
 use spline_admin::mirrors::{Mirror, SiteChanges};
 use spline_admin::states::{MirrorRole, MirrorState};
-use spline_types::ByteSize;
+use spline_types::{ByteSize, VolumeName};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,6 +28,8 @@ const EVERY: Duration = Duration::from_secs(2);
 const SITE_PORT: u16 = 6721;
 /// Longest work of the guest at a time: a few rounds.
 const WORK_MAX: Duration = Duration::from_secs(5);
+/// How often a guest that is cut off begins to write.
+const BURSTS: u32 = 4;
 /// Longest time for which the line works or fails. A connection gives up after 15 s.
 const LINE_TIMES: [Duration; 3] =
     [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
@@ -43,10 +46,13 @@ pub(crate) enum Step {
     Verify,
     RestorePrimary,
     RestoreStandby,
+    LoseHost,
+    CutOffHost,
+    Rename,
 }
 
 /// Each as often as its weight.
-pub(crate) const STEPS: [Step; 16] = {
+pub(crate) const STEPS: [Step; 19] = {
     use Step::*;
     [
         Write,
@@ -65,6 +71,9 @@ pub(crate) const STEPS: [Step; 16] = {
         Verify,
         RestorePrimary,
         RestoreStandby,
+        LoseHost,
+        CutOffHost,
+        Rename,
     ]
 };
 
@@ -223,6 +232,9 @@ impl Operator {
             Step::Verify => self.verify(MIRROR).await,
             Step::RestorePrimary => self.restore(self.primary()).await,
             Step::RestoreStandby => self.restore(self.standby()).await,
+            Step::LoseHost => self.lose_host().await,
+            Step::CutOffHost => self.cut_off_host().await,
+            Step::Rename => self.rename().await,
         }
     }
 
@@ -233,6 +245,65 @@ impl Operator {
     async fn write_and_stay(&self, idle: impl Future<Output = ()>) {
         if !self.primary().access.work_and_stay(&self.model, up_to(WORK_MAX), idle).await {
             trace::violation("availability", "the primary refuses a guest");
+        }
+    }
+
+    /// The session of one volume is left behind. The other guest goes on, and so must the rounds.
+    async fn lose_host(&self) {
+        let access = &self.primary().access;
+        let mut guest = access.start_guest().await;
+        guest.write(&self.model, up_to(WORK_MAX)).await;
+        guest.abandon_one();
+        guest.write(&self.model, up_to(WORK_MAX)).await;
+        self.catch_up().await;
+
+        guest.stop().await;
+        self.write().await;
+    }
+
+    /// The guest loses the metadata servers, and writes now and then. Rounds that do without it
+    /// must still be points, and its later writes must follow.
+    async fn cut_off_host(&self) {
+        let Site { calls, access, .. } = self.primary();
+        let guest = access.start_guest().await;
+        let ways = calls.cluster.with_role(Role::Mds).map(|mds| (HostId::DIRECTOR, mds.host));
+
+        trace::event("FAULT the guest loses the metadata servers");
+        let heal = faults::cut(ways.collect());
+        let outage = async {
+            tokio::time::sleep(up_to(BURSTS * WORK_MAX)).await;
+            heal();
+        };
+        let work = async {
+            for _ in 0..BURSTS {
+                tokio::time::sleep(up_to(WORK_MAX)).await;
+                guest.write(&self.model, up_to(EVERY)).await;
+                self.drill().await;
+            }
+        };
+        tokio::join!(outage, work);
+
+        self.catch_up().await;
+        guest.stop().await;
+    }
+
+    /// Both sites must say so for as long as a volume has two names.
+    async fn rename(&self) {
+        let calls = &self.primary().calls;
+        let usual: VolumeName = NAMES[0].parse().expect("a name");
+        let other = calls.new_name("renamed");
+
+        for (from, to) in [(&usual, &other), (&other, &usual)] {
+            let rename = async || match calls.mds.get(to).await {
+                Ok(volume) => Ok(volume),
+                Err(_) => calls.mds.rename(from, to, true).await,
+            };
+            calls.persist("rename a volume", rename).await;
+
+            let is_told = |it: &Mirror| it.difference.contains("is called") == (*to == other);
+            for site in &self.sites {
+                site.until("see whether the names differ", is_told).await;
+            }
         }
     }
 

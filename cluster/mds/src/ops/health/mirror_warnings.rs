@@ -1,4 +1,4 @@
-//! Warnings about sites that are not reached, and mirrors that are behind.
+//! Warnings about sites that are not reached, and mirrors that are behind or differ.
 
 use super::Scene;
 use super::mirror_info::MirrorInfo;
@@ -32,6 +32,13 @@ impl Condition {
             let kind = if row.split.is_some() { Kind::SplitBrain } else { Kind::MirrorBehind };
             let text = format!("mirror {} {age}: {}", row.name, problem.unwrap_or_default());
             self.warn_about(kind, row.name.to_string(), text);
+        }
+
+        let differing =
+            state.mirrors().iter().filter_map(|it| Some((it, registry.difference(state, it)?)));
+        for (mirror, difference) in differing.take(LINES_MAX) {
+            let text = format!("mirror {}: {difference}", mirror.name);
+            self.warn_about(Kind::MirrorDiffers, mirror.name.to_string(), text);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use spline_fault::file_client::{FileClient, new_inode};
-use spline_fault::operator::{restore_metadata, wait_for_warning};
+use spline_fault::operator::{insist, pull_disk, restore_metadata, wait_for_warning};
 use spline_fileclient::Call;
 use spline_files::{FileType, Ino};
 use spline_harness::{ensure_contains, metrics, ports, wait_calmly};
@@ -285,4 +285,134 @@ fn a_file_system_is_mirrored_unless_it_has_a_tier() -> Result<()> {
     let again = FileClient::mount(b.cluster.mds_address(), "files")?.create(create());
     ensure!(again.is_err(), "the file is missing");
     Ok(())
+}
+
+#[test]
+fn a_dead_host_stops_no_round_and_its_return_frees_the_switchover() -> Result<()> {
+    let (mut a, b, line, mut content) = mirrored(["", ""])?;
+    line.set_cut(true);
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    guest.work()?;
+    a.cluster.gateway.kill9()?;
+    guest.export.nebd.kill9()?;
+    drop(guest);
+
+    line.set_cut(false);
+    b.gets(DB, &content)?;
+    b.refuses("mirror promote shop", "spline snapshot create prod/db@last --force")?;
+
+    a.cluster.gateway.start()?;
+    wait_calmly("the switchover", 2 * LIMIT, || b.run("mirror promote shop").map(Some))?;
+    ensure!(b.content(DB)? == content);
+    Ok(())
+}
+
+#[test]
+fn a_gateway_that_a_round_has_done_without_keeps_its_guest() -> Result<()> {
+    let (a, b, _, mut content) = mirrored(["", ""])?;
+    let mut guest = Guest::start(&a, DB, &mut content)?;
+    guest.work()?;
+    a.cluster.gateway.stop()?;
+    b.gets(DB, guest.content)?;
+    b.gets(DB, guest.content)?;
+
+    a.cluster.gateway.cont()?;
+    guest.work()?;
+    b.gets(DB, guest.content)?;
+    a.run("mirror verify shop").map(drop)
+}
+
+#[test]
+fn other_names_and_sizes_are_named_at_both_sites_until_they_are_equal() -> Result<()> {
+    let (a, b, line, _) = mirrored(["", ""])?;
+    let are_equal = |site: &Site| site.cluster.wait_for_mirror(MIRROR, |it| it["difference"] == "");
+    let said = a.cluster.command(&words("volume rename prod/db prod/old"))?.output()?.stderr;
+    ensure_contains(&String::from_utf8_lossy(&said), "the mirror shop goes on with prod/old")?;
+    a.warns("mirror_differs", "prod/old is called prod/db at site b")?;
+    b.warns("mirror_differs", "prod/db is called prod/old at site a")?;
+    a.run("volume rename prod/old prod/db")?;
+    [&a, &b].into_iter().try_for_each(|site| are_equal(site).map(drop))?;
+
+    line.set_cut(true);
+    b.run("mirror promote shop --force")?;
+    a.run("volume resize prod/db 40M")?;
+    line.set_cut(false);
+    a.says("both sides are primary")?;
+    a.run("mirror demote shop --discard")?;
+    a.warns("mirror_differs", "at site b: spline volume resize prod/db 41943040")?;
+    b.warns("mirror_differs", "at this site: spline volume resize prod/db 41943040")?;
+    b.run("volume resize prod/db 41943040")?;
+    [&a, &b].into_iter().try_for_each(|site| are_equal(site).map(drop))
+}
+
+#[test]
+fn a_standby_waits_for_its_tenant_and_for_the_tenant_to_have_its_key() -> Result<()> {
+    let (a, b) = (Site::start("")?, Site::start("")?);
+    pair(&a, &b)?;
+    a.run("key add main")?;
+    a.run("tenant add acme --size 1G --key main")?;
+    a.run("volume create acme/db 20M")?;
+    b.take_key(&a)?;
+
+    a.refuses("mirror add shop acme/db --to b --every 2s", "spline tenant add acme")?;
+    b.run("tenant add acme --size 1G")?;
+    a.says("spline tenant set acme --key main")?;
+    b.run("tenant set acme --key main")?;
+    b.cluster.wait_for_point(MIRROR)
+}
+
+#[test]
+fn a_restored_primary_that_is_the_standby_is_demoted_without_force() -> Result<()> {
+    let (mut a, b, _, mut content) = mirrored(["", ""])?;
+    let backup = a.cluster.dir().join("copy");
+    a.run(&format!("mds backup {}", backup.display()))?;
+    b.run("mirror promote shop")?;
+    work(&b, DB, &mut content)?;
+    a.gets(DB, &content)?;
+
+    restore_metadata(&mut a.cluster, &backup)?;
+    a.says("both sides are primary")?;
+    insist(&a.cluster, &words("mirror demote shop --discard"))?;
+    a.cluster.wait_for_point(MIRROR)
+}
+
+#[test]
+fn a_salvage_replaces_the_standby_only_after_a_resume() -> Result<()> {
+    let (mut a, b, _, content) = mirrored(["", ""])?;
+    let lost = a.cluster.chunkserver_id(0)?;
+    pull_disk(&mut a.cluster, 0)?;
+    a.cluster.add_chunkserver_in(2, "")?;
+    insist(&a.cluster, &words(&format!("cluster rm {lost} --lost --force")))?;
+    insist(&a.cluster, &words(&format!("cluster salvage {lost} --yes")))?;
+
+    let said = a.cluster.command(&words("volume losses prod/db"))?.output()?.stderr;
+    ensure_contains(&String::from_utf8_lossy(&said), "at site b may be the better copy")?;
+    a.run("volume accept-loss prod/db")?;
+    b.says("it is paused at site a")?;
+    b.run("mirror test shop good/")?;
+    ensure!(b.content("good/prod/db")? == content);
+
+    a.run("mirror resume shop")?;
+    b.gets(DB, &vec![0; VOLUME_BYTES])
+}
+
+/// Both sites give their first volume the same id.
+#[test]
+fn the_mounts_of_a_lost_site_end_with_the_failover() -> Result<()> {
+    let (a, b) = (Site::start("")?, Site::start("")?);
+    let _servers = [a.cluster.start_file_server()?, b.cluster.start_file_server()?];
+    let line = pair(&a, &b)?;
+    a.run("fs create files 1G")?;
+    let mut mount = FileClient::mount(a.cluster.mds_address(), "files")?;
+    mount.create(Call::CreateAndOpen(new_inode(Ino::ROOT, "file", FileType::Regular)))?;
+    a.run("mirror add shop files --to b --every 2s")?;
+    b.cluster.wait_for_point(MIRROR)?;
+
+    line.set_cut(true);
+    b.run("mirror promote shop --force")?;
+    wait_calmly("a file system without mounts", LIMIT, || {
+        let info = b.run("fs info files")?;
+        ensure!(info["details"].is_object() && info["mounts"] == 0, "{info}");
+        Ok(Some(()))
+    })
 }

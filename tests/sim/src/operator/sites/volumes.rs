@@ -134,40 +134,33 @@ impl Access {
         time: Duration,
         idle: impl Future<Output = ()>,
     ) -> bool {
-        let mut writers = Vec::new();
-        for name in NAMES {
-            writers.extend(self.open(name).await);
-        }
-
-        let (is_served, end) = (writers.len() == NAMES.len(), kernel::now() + time);
-        while is_served && kernel::now() < end {
-            let (volume, at) = (draw(0..NAMES.len()), draw(0..REGIONS.len() * REGION_BLOCKS));
-            let offset = REGIONS[at / REGION_BLOCKS] + (at % REGION_BLOCKS) as u64 * BLOCK_BYTES;
-            model.stamps.update(|last| last + 1);
-            let stamp = if chance(DISCARDED_SHARE) { 0 } else { model.stamps.get() };
-
-            let mut state = model.present();
-            state[volume][at] = stamp;
-            model.go_to(state);
-            let done = match stamp {
-                0 => writers[volume].discard(range(offset, BLOCK_BYTES)).await,
-                _ => writers[volume].write(offset, block(stamp).into()).await,
-            };
-            let cluster = &self.calls.cluster;
-            if matches!(done, Err(Fault::NoSpace)) && cluster.plan.small_disks.is_some() {
-                ownership::judge_refusal(cluster, Account::DefaultPool, NAMES[volume]);
-            }
-            if let Err(fault) = done {
-                trace::violation("availability", format!("a guest's write has failed: {fault}"));
-            }
-            tokio::time::sleep(up_to(PAUSE_MAX)).await;
+        let guest = self.try_guest().await;
+        let is_served = guest.writers.len() == NAMES.len();
+        if is_served {
+            guest.write(model, time).await;
         }
 
         idle.await;
-        for writer in &writers {
-            self.close(writer).await;
-        }
+        guest.stop().await;
         is_served
+    }
+
+    /// Opens the volumes that take a guest.
+    async fn try_guest(&self) -> Guest<'_> {
+        let mut writers = Vec::new();
+        for (volume, name) in NAMES.into_iter().enumerate() {
+            writers.extend(self.open(name).await.map(|writer| (volume, writer)));
+        }
+        Guest { access: self, writers }
+    }
+
+    /// Opens both volumes of a primary.
+    pub(super) async fn start_guest(&self) -> Guest<'_> {
+        let guest = self.try_guest().await;
+        if guest.writers.len() < NAMES.len() {
+            trace::violation("availability", "the primary refuses a guest");
+        }
+        guest
     }
 
     /// Reads two volumes or snapshots.
@@ -202,5 +195,53 @@ impl Access {
         let parts = [writer.read(ranges[0]).await, writer.read(ranges[1]).await];
         self.close(&writer).await;
         Ok(parts.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+    }
+}
+
+/// The sessions of the guest, each with the index of its volume.
+pub(super) struct Guest<'a> {
+    access: &'a Access,
+    writers: Vec<(usize, VolumeWriter)>,
+}
+
+impl Guest<'_> {
+    /// Makes one write after the other for a while.
+    pub(super) async fn write(&self, model: &Model, time: Duration) {
+        let end = kernel::now() + time;
+        while kernel::now() < end {
+            let (volume, writer) = &self.writers[draw(0..self.writers.len())];
+            let at = draw(0..REGIONS.len() * REGION_BLOCKS);
+            let offset = REGIONS[at / REGION_BLOCKS] + (at % REGION_BLOCKS) as u64 * BLOCK_BYTES;
+            model.stamps.update(|last| last + 1);
+            let stamp = if chance(DISCARDED_SHARE) { 0 } else { model.stamps.get() };
+
+            let mut state = model.present();
+            state[*volume][at] = stamp;
+            model.go_to(state);
+            let done = match stamp {
+                0 => writer.discard(range(offset, BLOCK_BYTES)).await,
+                _ => writer.write(offset, block(stamp).into()).await,
+            };
+            let cluster = &self.access.calls.cluster;
+            if matches!(done, Err(Fault::NoSpace)) && cluster.plan.small_disks.is_some() {
+                ownership::judge_refusal(cluster, Account::DefaultPool, NAMES[*volume]);
+            }
+            if let Err(fault) = done {
+                trace::violation("availability", format!("a guest's write has failed: {fault}"));
+            }
+            tokio::time::sleep(up_to(PAUSE_MAX)).await;
+        }
+    }
+
+    /// Leaves one session without closing it, as a host does that dies.
+    pub(super) fn abandon_one(&mut self) {
+        let (_, writer) = self.writers.remove(draw(0..self.writers.len()));
+        writer.leave();
+    }
+
+    pub(super) async fn stop(self) {
+        for (_, writer) in &self.writers {
+            self.access.close(writer).await;
+        }
     }
 }

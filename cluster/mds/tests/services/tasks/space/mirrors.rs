@@ -1,4 +1,5 @@
-//! Mirrors whose standby lacks space. The tests play the worker, and with it the site `b`.
+//! Mirrors whose standby lacks space, or differs. The tests play the worker, and with it the site
+//! `b`.
 
 use super::*;
 use pb::mirror_work_client::MirrorWorkClient;
@@ -185,4 +186,18 @@ async fn so_does_the_side_that_has_stepped_down() {
     side.tell("the standby is full").await;
     let problem = side.problem().await;
     assert!(problem.contains("pause m at site b") && problem.contains("--force at this site"));
+}
+
+#[tokio::test]
+async fn a_promotion_by_force_warns_of_other_names_and_of_guests_at_the_primary() {
+    let mut side = Side::standby().await;
+    let mut summaries = side.hear(peer("primary", FIRST)).await.summaries;
+    summaries[0].name = "broken".into();
+    side.hear(pb::MirrorSide { summaries, in_use: "broken".into(), ..peer("primary", FIRST) })
+        .await;
+    side.lab.await_warning("copy is called broken at site b").await;
+
+    let request = pb::MirrorRequest { name: "m".into(), force: true };
+    let warnings = side.mirrors().promote(request).await.unwrap().into_inner().warnings.concat();
+    assert!(warnings.contains("is called broken") && warnings.contains("has broken in use"));
 }
