@@ -28,5 +28,5 @@ pub use operations::{
     AttributeChanges, Change, Create, Entry, Fallocate, IfExists, Link, Lock, LockFamily,
     LockOwner, LockType, Query, RenameMode, Usage, Value, Write, XattrMode,
 };
-pub use quota::{DirectoryPath, Quota, QuotaChange, QuotaInfo};
+pub use quota::{DirectoryPath, Quota, QuotaChange, QuotaInfo, QuotaState, QuotaStatus};
 pub use tier::{TierUsage, UnreadableFile, Walk, WalkAction, WalkError, WalkLevel, WalkStep};

@@ -5,7 +5,7 @@ use crate::direct::{SpaceGrant, Span};
 use crate::errno::Errno;
 use crate::inode::{Attributes, Ino, Time, User};
 use crate::operations::{Change, Link, Lock, Query, Usage, Value};
-use crate::quota::{DirectoryPath, QuotaChange, QuotaInfo};
+use crate::quota::{DirectoryPath, QuotaChange, QuotaInfo, QuotaStatus};
 use crate::tier::{TierUsage, Walk, WalkError, WalkStep};
 use std::ops::RangeInclusive;
 
@@ -13,7 +13,9 @@ use std::ops::RangeInclusive;
 ///
 /// 1. The first. No release has spoken it.
 /// 2. Of level 6: the direct path, snapshots, quotas and tiers.
-pub const VERSIONS: RangeInclusive<u32> = 2..=2;
+/// 3. Adds [`Change::CreateUnnamed`], [`Query::ListFromStart`] and [`ToServer::QuotaStatuses`]. A
+///    server sends what is new only in answer to these, so it need not know a peer's version.
+pub const VERSIONS: RangeInclusive<u32> = 2..=3;
 
 /// The first bytes of a connection, before those of `spline-wire`. They let the listener pass the
 /// connection to the thread of its file system.
@@ -107,6 +109,7 @@ coded! {
         SetQuota { path: DirectoryPath, change: QuotaChange } = 16,
         TierUsage = 17,
         Walk(walk: Walk) = 18,
+        QuotaStatuses { after: Ino } = 19,
     }
 }
 
@@ -141,6 +144,8 @@ coded! {
         /// `None` if the file system has no tier.
         TierUsage(usage: Option<TierUsage>) = 18,
         Walked(step: Result<WalkStep, WalkError>) = 19,
+        /// As `Quotas`.
+        QuotaStatuses(quotas: Vec<QuotaStatus>) = 20,
     }
 }
 

@@ -20,7 +20,7 @@ coded! {
     pub enum Change {
         /// Gives `Inode`.
         Create(create: Create) = 1,
-        /// Gives `Inode`.
+        /// Gives `Inode`. Of all orphans, only those of `CreateUnnamed` can get a name.
         Link { ino: Ino, link: Link } = 2,
         Unlink(link: Link) = 3,
         RemoveDirectory(link: Link) = 4,
@@ -36,6 +36,9 @@ coded! {
         DropLocks { ino: Ino, owners: Vec<LockOwner> } = 12,
         /// It is never replayed: a mount sends the data again, as a `Write`.
         Map(map: Map) = 13,
+        /// Gives `Inode`: a regular file without links, which inherits from the directory. It stays
+        /// until the mount is asked about it. `Unsupported` below level 7.
+        CreateUnnamed { directory: Ino, mode: Mode, umask: u32, user: User } = 14,
     }
 }
 
@@ -43,6 +46,24 @@ impl Change {
     /// Whether a read-only mount may make it.
     pub fn is_about_locks(&self) -> bool {
         matches!(self, Self::Lock { .. } | Self::DropLocks { .. })
+    }
+
+    /// The file that gets data. A mount may have acknowledged such a change before its answer.
+    pub fn written_file(&self) -> Option<Ino> {
+        match self {
+            Self::Write(Write { ino, .. }) | Self::Map(Map { ino, .. }) => Some(*ino),
+            _ => None,
+        }
+    }
+
+    /// The name that it may add.
+    pub fn new_name(&self) -> Option<&Link> {
+        match self {
+            Self::Create(Create { link, .. })
+            | Self::Link { link, .. }
+            | Self::Rename { to: link, .. } => Some(link),
+            _ => None,
+        }
     }
 }
 
@@ -75,6 +96,8 @@ coded! {
         Usage(ino: Ino) = 13,
         /// As `Read`, but may give `Extents` with the file's attributes instead.
         ReadOrLocate { ino: Ino, offset: u64, length: u32 } = 14,
+        /// As the first `List`, but gives `FirstEntries`.
+        ListFromStart { directory: Ino, count: u32 } = 15,
     }
 }
 
@@ -85,7 +108,9 @@ impl Query {
             Self::Read { length, .. } | Self::ReadOrLocate { length, .. } => {
                 IO_BYTES_MAX.min(length as usize)
             }
-            Self::List { count, .. } => count.min(ENTRIES_MAX) as usize * 2 * NAME_BYTES_MAX,
+            Self::List { count, .. } | Self::ListFromStart { count, .. } => {
+                count.min(ENTRIES_MAX) as usize * 2 * NAME_BYTES_MAX
+            }
             Self::Xattr { .. } | Self::XattrNames(_) => XATTR_BYTES_MAX,
             _ => 0,
         }
@@ -103,6 +128,8 @@ coded! {
         Offset(offset: u64) = 6,
         Usage(usage: Usage) = 7,
         Extents(list: ExtentList) = 8,
+        /// Names that are added later get positions behind `last_position`.
+        FirstEntries { entries: Vec<Entry>, last_position: u64 } = 9,
     }
 }
 

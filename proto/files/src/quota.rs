@@ -94,3 +94,23 @@ coded! {
         pub has_moved: bool,
     }
 }
+
+coded! {
+    /// Whether a quota covers all that lies below its directory.
+    #[derive(Copy)]
+    pub enum QuotaState {
+        InForce = 1,
+        /// Its sums and limits cover only the files that are counted so far.
+        Counting = 2,
+        /// The same, while the file system or its pool is too full to go on.
+        WaitsForSpace = 3,
+    }
+}
+
+coded! {
+    /// A quota with its state.
+    pub struct QuotaStatus {
+        pub info: QuotaInfo,
+        pub state: QuotaState,
+    }
+}

@@ -251,6 +251,28 @@ fn golden_bytes() {
 }
 
 #[test]
+fn golden_bytes_of_what_version_3_adds() {
+    let mode = Mode::new(FileType::Regular, 0o644);
+    let entries = vec![Entry { position: 3, name: "a".into(), ino: FILE }];
+    let quota = Quota { path: path(), bytes_max: Some(2), files_max: None, bytes: 3, files: 4 };
+    let info = QuotaInfo { directory: FILE, quota, has_moved: true };
+    let statuses = [QuotaState::InForce, QuotaState::Counting, QuotaState::WaitsForSpace]
+        .map(|state| ToMount::QuotaStatuses(vec![QuotaStatus { info: info.clone(), state }]));
+
+    let all = [
+        lines(
+            "change",
+            vec![Change::CreateUnnamed { directory: FILE, mode, umask: 0o22, user: USER }],
+        ),
+        lines("query", vec![Query::ListFromStart { directory: FILE, count: 3 }]),
+        lines("value", vec![Value::FirstEntries { entries, last_position: 4 }]),
+        lines("to-server", vec![ToServer::QuotaStatuses { after: FILE }]),
+        lines("to-mount", Vec::from(statuses)),
+    ];
+    assert!(all.concat() == include_str!("version-3.txt"), "\n{}", all.concat());
+}
+
+#[test]
 fn a_path_stays_within_its_file_system() {
     let parsed = |text: &str| text.parse::<DirectoryPath>().map(|path| path.to_string());
     assert_eq!(parsed("a//./b/"), Ok("/a/b".into()));

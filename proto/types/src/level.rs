@@ -40,6 +40,12 @@ impl Level {
     pub const MIRRORS: Self = Self::SALVAGE;
     /// Writes say for whom they take space, and a transfer sends each slot once.
     pub const SPACE: Self = Self(7);
+    /// A directory with files may get or lose a quota.
+    pub const QUOTA_COUNTING: Self = Self::SPACE;
+    /// A file may be created without a name.
+    pub const UNNAMED_FILES: Self = Self::SPACE;
+    /// The answer to a mount's change may overtake that to an earlier one.
+    pub const OVERTAKING: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 
