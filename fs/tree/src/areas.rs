@@ -78,8 +78,11 @@ pub(crate) fn reserve(tx: &mut Transaction) -> Result<()> {
 
 pub(crate) fn ensure_enough(tx: &mut Transaction) -> Result<()> {
     reserve(tx)?;
-    let totals = tx.totals()?;
-    ensure(totals.areas >= needed(totals), Errno::NoSpace)
+    ensure(are_enough(tx.totals()?), Errno::NoSpace)
+}
+
+pub(crate) fn are_enough(totals: &Totals) -> bool {
+    totals.areas >= needed(totals)
 }
 
 pub(crate) fn balance(tx: &mut Transaction, mapped: &[u64]) -> Result<()> {

@@ -129,6 +129,12 @@ impl Checker<'_> {
                 let found = self.shares.remove(&directory).ok_or("has no inode")?;
                 require(found == Share { bytes, files }, "miscounts its bytes or files")?;
             }
+            RowId::Uncounted { quota, directory } => {
+                u64::from_bytes(value)?;
+                let inode: Inode = get(rows, RowId::Inode(directory))?.ok_or("is missing")?;
+                let fits = inode.is_directory() && inode.extras.quota == quota;
+                require(fits, "is being counted for another quota")?;
+            }
             RowId::Retired { end } => {
                 self.totals.retired_bytes += self.claim(run_of(end, u64::from_bytes(value)?)?)?;
             }
@@ -318,7 +324,10 @@ fn describe(id: RowId) -> String {
         RowId::Grant { end } => format!("grant before {end}"),
         RowId::Quota(directory) => format!("quota of inode {}", directory.0),
         RowId::Retired { end } => format!("retired run before {end}"),
-        RowId::Inode(ino) | RowId::Orphan(ino) | RowId::Trim(ino) => format!("inode {}", ino.0),
+        RowId::Inode(ino)
+        | RowId::Orphan(ino)
+        | RowId::Trim(ino)
+        | RowId::Uncounted { directory: ino, .. } => format!("inode {}", ino.0),
         RowId::Extent { ino, end } => format!("inode {}, extent before {end}", ino.0),
         RowId::Cold { ino, end } => format!("inode {}, cold extent before {end}", ino.0),
         RowId::Region { ino, index } | RowId::RegionByAge { ino, index, .. } => {

@@ -4,7 +4,7 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{STEP_ITEMS_MAX, Transaction};
 use crate::values::{Empty, Inode, subtract};
-use crate::{cold_extents, extents, locks, quotas, regions, xattrs};
+use crate::{cold_extents, extents, locks, quota_counting, quotas, regions, xattrs};
 use spline_files::codec::Malformed;
 use spline_files::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use spline_files::{Errno, FileType, Ino, Subject};
@@ -54,7 +54,7 @@ pub(crate) fn delete_orphan(tx: &mut Transaction, ino: Ino) -> Result<()> {
 
     tx.remove_known(RowId::Orphan(ino), &Empty)?;
     tx.remove(RowId::Inode(ino))?;
-    quotas::release(tx, &stored)?;
+    quota_counting::release(tx, &stored)?;
     tx.mark_changed(Subject::Inode(ino));
     Ok(subtract(&mut tx.totals()?.inodes, 1)?)
 }

@@ -5,10 +5,10 @@ use crate::directories::{DOT_DOT_POSITION, EMPTY_LINKS};
 use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{Request, Transaction};
-use crate::values::{Inode, SETGID, Share};
-use crate::{mounts, xattrs};
+use crate::values::{Empty, Inode, SETGID, Share};
+use crate::{mounts, quota_counting, xattrs};
 use spline_files::limits::{BLOCK_BYTES, TARGET_BYTES_MAX};
-use spline_files::{Create, Errno, FileType, Ino, Mode, Subject, Time};
+use spline_files::{Create, Errno, FileType, Ino, Mode, Subject, Time, User};
 
 const ROOT_MODE: Mode = Mode::new(FileType::Directory, 0o755);
 
@@ -23,14 +23,7 @@ pub(crate) fn create(
     create: &Create,
 ) -> Result<Inode> {
     let file_type = create.mode.file_type().ok_or(Errno::Invalid)?;
-    let ino = mounts::take_ino(tx, request.mount)?;
-    let mut inode = blank(ino, create.mode, directory.ino, request.time);
-
-    (inode.owner, inode.extras.quota) = (create.user, directory.extras.quota);
-    if directory.mode.0 & SETGID != 0 {
-        inode.owner.gid = directory.owner.gid;
-        inode.mode.0 |= if inode.is_directory() { SETGID } else { 0 };
-    }
+    let mut inode = child_of(tx, request, directory, create.mode, create.user)?;
     if matches!(file_type, FileType::BlockDevice | FileType::CharacterDevice) {
         inode.device = create.device;
     }
@@ -41,12 +34,53 @@ pub(crate) fn create(
         ensure(!create.target.contains(&0), Errno::Invalid)?;
         inode.mode = Mode::new(file_type, MODE_BITS);
         inode.size = create.target.len() as u64;
-        tx.insert(RowId::Target(ino), &create.target)?;
+        tx.insert(RowId::Target(inode.ino), &create.target)?;
     } else {
         xattrs::inherit_acl(tx, directory, &mut inode, create.umask)?;
     }
 
     insert(tx, &inode)?;
+    Ok(inode)
+}
+
+/// An orphan from the start, for `O_TMPFILE`.
+pub(crate) fn create_unnamed(
+    tx: &mut Transaction,
+    request: Request,
+    directory: &Inode,
+    mode: Mode,
+    umask: u32,
+    user: User,
+) -> Result<Ino> {
+    ensure(mode.is(FileType::Regular), Errno::Invalid)?;
+    ensure(directory.links > 0, Errno::NotFound)?;
+
+    let child = child_of(tx, request, directory, mode, user)?;
+    let mut file = Inode { links: 0, parent: directory.ino, ..child };
+    // No step finds a file without a name.
+    file.extras.quota = quota_counting::quota_around(tx, directory)?;
+    xattrs::inherit_acl(tx, directory, &mut file, umask)?;
+
+    insert(tx, &file)?;
+    tx.insert(RowId::Orphan(file.ino), &Empty)?;
+    Ok(file.ino)
+}
+
+fn child_of(
+    tx: &mut Transaction,
+    request: Request,
+    directory: &Inode,
+    mode: Mode,
+    user: User,
+) -> Result<Inode> {
+    let ino = mounts::take_ino(tx, request.mount)?;
+    let mut inode = blank(ino, mode, directory.ino, request.time);
+
+    (inode.owner, inode.extras.quota) = (user, directory.extras.quota);
+    if directory.mode.0 & SETGID != 0 {
+        inode.owner.gid = directory.owner.gid;
+        inode.mode.0 |= if inode.is_directory() { SETGID } else { 0 };
+    }
     Ok(inode)
 }
 

@@ -40,6 +40,8 @@ pub(crate) enum RowId<'a> {
     Target(Ino),
     /// The bytes.
     Xattr { ino: Ino, name: &'a [u8] },
+    /// The position behind which the names of a directory may lead to inodes of another quota.
+    Uncounted { quota: Option<Ino>, directory: Ino },
     /// A list of `HeldLock`, never empty.
     Locks(Ino),
     /// `Mount`.
@@ -50,7 +52,7 @@ pub(crate) enum RowId<'a> {
     Answer { mount: MountId, number: ChangeNumber },
     /// Empty.
     Orphan(Ino),
-    /// `Quota`, by its directory. It outlasts that while orphans count against it.
+    /// `Quota`, by its directory. It outlasts that and its limits while inodes count in it.
     Quota(Ino),
     /// The length.
     Retired { end: u64 },
@@ -93,6 +95,7 @@ impl<'a> RowId<'a> {
             Self::Position { directory, .. } => nested(b'I', directory.0, b'p'),
             Self::Target(ino) => nested(b'I', ino.0, b't'),
             Self::Xattr { ino, .. } => nested(b'I', ino.0, b'x'),
+            Self::Uncounted { quota, .. } => nested(b'K', quota.unwrap_or_default().0, b'd'),
             Self::Locks(_) => table(b'L'),
             Self::Mount(_) => table(b'M'),
             Self::Counters(_) => table(b'N'),
@@ -132,6 +135,7 @@ impl<'a> RowId<'a> {
             | Self::Inode(Ino(number))
             | Self::Extent { end: number, .. }
             | Self::Position { position: number, .. }
+            | Self::Uncounted { directory: Ino(number), .. }
             | Self::Locks(Ino(number))
             | Self::Mount(MountId(number))
             | Self::Counters(MountId(number))
@@ -168,6 +172,10 @@ impl<'a> RowId<'a> {
             (b'I', [b'p', at @ ..]) => Self::Position { directory: ino, position: number(at)? },
             (b'I', [b't']) => Self::Target(ino),
             (b'I', [b'x', name @ ..]) => Self::Xattr { ino, name },
+            (b'K', [b'd', directory @ ..]) => {
+                let quota = (first > 0).then_some(ino);
+                Self::Uncounted { quota, directory: Ino(number(directory)?) }
+            }
             (b'L', []) => Self::Locks(ino),
             (b'M', []) => Self::Mount(mount),
             (b'N', []) => Self::Counters(mount),

@@ -5,7 +5,7 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Empty, Inode};
-use crate::{contents, inodes, xattrs};
+use crate::{contents, inodes, quota_counting, xattrs};
 use spline_files::codec::Malformed;
 use spline_files::limits::LINKS_MAX;
 use spline_files::{
@@ -32,7 +32,7 @@ pub(crate) fn create(tx: &mut Transaction, request: Request, create: &Create) ->
 }
 
 /// The kernel believes that it creates the file, so it checks no permission. `Stale` makes it look
-/// the name up again.
+/// the name up again, once. The file server sees to it that the second attempt wins.
 fn open_existing(
     tx: &mut Transaction,
     file: &Inode,
@@ -64,18 +64,25 @@ fn is_evidently_allowed(file: &Inode, has_acl: bool, user: User) -> bool {
     file.mode.0 & needed == needed
 }
 
-pub(crate) fn link(tx: &mut Transaction, ino: Ino, link: &Link, now: Time) -> Result<Value> {
+pub(crate) fn link(tx: &mut Transaction, request: Request, ino: Ino, link: &Link) -> Result<Value> {
     let inode = tx.inode(ino)?;
     let mut directory = directories::load(tx, link.directory)?;
     ensure(directories::find(tx, link)?.is_none(), Errno::Exists)?;
     ensure(!inode.is_directory(), Errno::NotPermitted)?;
-    ensure(inode.links > 0, Errno::NotFound)?;
-    ensure(inode.extras.quota == directory.extras.quota, Errno::CrossesQuota)?;
+    ensure(inode.links > 0 || inode.is_unnamed(), Errno::NotFound)?;
+    // A replay may lack the step that has brought the file into its directory's quota.
+    let is_inside = request.is_replay || quota_counting::may_link(tx, &inode, &directory)?;
+    ensure(is_inside, Errno::CrossesQuota)?;
     ensure(inode.links < LINKS_MAX, Errno::TooManyLinks)?;
 
     directories::set(tx, &mut directory, link, None, Some(&inode))?;
-    tx.save(&Inode { links: inode.links + 1, ctime: now, ..inode })?;
-    save_modified(tx, directory, now)?;
+    if inode.is_unnamed() {
+        tx.remove_known(RowId::Orphan(ino), &Empty)?;
+    }
+    let mut inode = Inode { links: inode.links + 1, parent: Ino::default(), ..inode };
+    quota_counting::inherit(tx, &mut inode, directory.extras.quota)?;
+    tx.save(&Inode { ctime: request.time, ..inode })?;
+    save_modified(tx, directory, request.time)?;
     Ok(Value::Inode(ino))
 }
 
@@ -88,7 +95,7 @@ pub(crate) fn remove(
     let mut directory = directories::load(tx, link.directory)?;
     let child = directories::find(tx, link)?.ok_or(Errno::NotFound)?;
 
-    drop_link(tx, child.inode, is_directory, now)?;
+    drop_link(tx, child.inode, &directory, is_directory, now)?;
     directories::set(tx, &mut directory, link, Some(&child), None)?;
     save_modified(tx, directory, now)
 }
@@ -105,7 +112,10 @@ pub(crate) fn rename(
     let source = directories::find(tx, from)?.ok_or(Errno::NotFound)?;
     let target = directories::find(tx, to)?;
     ensure(destination.links > 0, Errno::NotFound)?;
-    ensure(destination.extras.quota == directory.extras.quota, Errno::CrossesQuota)?;
+    if from.directory != to.directory {
+        let quota = quota_counting::quota_around(tx, &directory)?;
+        ensure(quota_counting::quota_around(tx, &destination)? == quota, Errno::CrossesQuota)?;
+    }
     let exchanged = match (mode, target) {
         (RenameMode::NoReplace, Some(_)) => return Err(Errno::Exists.into()),
         (RenameMode::Exchange, None) => return Err(Errno::NotFound.into()),
@@ -114,11 +124,11 @@ pub(crate) fn rename(
         _ => None,
     };
 
-    move_inode(tx, source.inode, to.directory, now)?;
+    move_inode(tx, source.inode, &destination, now)?;
     if let Some(inode) = exchanged {
-        move_inode(tx, inode, from.directory, now)?;
+        move_inode(tx, inode, &directory, now)?;
     } else if let Some(target) = target {
-        drop_link(tx, target.inode, source.inode.is_directory(), now)?;
+        drop_link(tx, target.inode, &destination, source.inode.is_directory(), now)?;
     }
 
     directories::set(tx, &mut directory, from, Some(&source), exchanged.as_ref())?;
@@ -130,12 +140,13 @@ pub(crate) fn rename(
     save_modified(tx, directory, now)
 }
 
-fn move_inode(tx: &mut Transaction, mut inode: Inode, parent: Ino, now: Time) -> Result<()> {
-    if inode.is_directory() && inode.parent != parent {
-        ensure_outside(tx, parent, inode.ino)?;
-        inode.parent = parent;
+fn move_inode(tx: &mut Transaction, mut inode: Inode, parent: &Inode, now: Time) -> Result<()> {
+    if inode.is_directory() && inode.parent != parent.ino {
+        ensure_outside(tx, parent.ino, inode.ino)?;
+        inode.parent = parent.ino;
         tx.effects.needs_commit = true;
     }
+    quota_counting::inherit(tx, &mut inode, parent.extras.quota)?;
     tx.save(&Inode { ctime: now, ..inode })
 }
 
@@ -151,8 +162,14 @@ fn ensure_outside(tx: &mut Transaction, mut directory: Ino, moved: Ino) -> Resul
 }
 
 /// Takes a link from an inode, which must be an empty directory or no directory, as expected.
-fn drop_link(tx: &mut Transaction, inode: Inode, expects_directory: bool, now: Time) -> Result<()> {
-    let links = match (expects_directory, inode.is_directory()) {
+fn drop_link(
+    tx: &mut Transaction,
+    mut inode: Inode,
+    directory: &Inode,
+    expects_directory: bool,
+    now: Time,
+) -> Result<()> {
+    inode.links = match (expects_directory, inode.is_directory()) {
         (true, false) => return Err(Errno::NotDirectory.into()),
         (false, true) => return Err(Errno::IsDirectory.into()),
         (true, true) if inode.counts.names > 0 => return Err(Errno::NotEmpty.into()),
@@ -160,10 +177,13 @@ fn drop_link(tx: &mut Transaction, inode: Inode, expects_directory: bool, now: T
         (false, false) => inode.links.checked_sub(1).ok_or(Malformed("count"))?,
     };
 
-    if links == 0 {
+    if inode.links == 0 {
         tx.insert(RowId::Orphan(inode.ino), &Empty)?;
+        // No step finds an orphan, and it may stay open.
+        let quota = quota_counting::quota_around(tx, directory)?;
+        quota_counting::inherit(tx, &mut inode, quota)?;
     }
-    tx.save(&Inode { links, ctime: now, ..inode })
+    tx.save(&Inode { ctime: now, ..inode })
 }
 
 fn save_modified(tx: &mut Transaction, mut directory: Inode, now: Time) -> Result<()> {

@@ -4,7 +4,7 @@ use crate::error::{Result, ensure};
 use crate::keys::RowId;
 use crate::transaction::{Progress, Request, Transaction};
 use crate::values::{Inode, SETGID, ensure_time};
-use crate::{areas, contents, directories, extents, locks, names, quotas, xattrs};
+use crate::{areas, contents, directories, extents, inodes, locks, names, quotas, xattrs};
 use spline_files::codec::Malformed;
 use spline_files::{Change, Errno, FileType, MountId, Query, Value};
 
@@ -19,7 +19,7 @@ pub(crate) fn change(tx: &mut Transaction, request: Request, change: &Change) ->
     ensure(!tx.exceeds_quota || request.is_replay, Errno::QuotaExceeded)?;
 
     let needs_room = match change {
-        Change::Create(_) => tx.totals()?.inodes > before.inodes,
+        Change::Create(_) | Change::CreateUnnamed { .. } => tx.totals()?.inodes > before.inodes,
         Change::Write(_) => tx.totals()?.free_bytes < before.free_bytes || tx.has_split_extent,
         // A punch of several steps splits no extent, so it is never refused halfway.
         Change::Fallocate(_) => tx.has_split_extent,
@@ -48,7 +48,12 @@ fn execute(tx: &mut Transaction, request: Request, change: &Change) -> Result<Pr
     let done = |()| Progress::Done(Value::Done);
     match change {
         Change::Create(create) => names::create(tx, request, create),
-        Change::Link { ino, link } => names::link(tx, *ino, link, now).map(Progress::Done),
+        Change::Link { ino, link } => names::link(tx, request, *ino, link).map(Progress::Done),
+        Change::CreateUnnamed { directory, mode, umask, user } => {
+            let directory = directories::load(tx, *directory)?;
+            let ino = inodes::create_unnamed(tx, request, &directory, *mode, *umask, *user)?;
+            Ok(Progress::Done(Value::Inode(ino)))
+        }
         Change::Unlink(link) => names::remove(tx, link, false, now).map(done),
         Change::RemoveDirectory(link) => names::remove(tx, link, true, now).map(done),
         Change::Rename { from, to, mode } => names::rename(tx, from, to, *mode, now).map(done),
@@ -90,6 +95,10 @@ pub(crate) fn query(tx: &mut Transaction, mount: MountId, query: &Query) -> Resu
         Query::List { directory, after, count } => {
             Value::Entries(directories::list(tx, directory, after, count)?)
         }
+        Query::ListFromStart { directory, count } => Value::FirstEntries {
+            entries: directories::list(tx, directory, 0, count)?,
+            last_position: tx.inode(directory)?.last_position,
+        },
         Query::Xattr { ino, ref name } => {
             let inode = tx.inode(ino)?;
             xattrs::ensure_name(name)?;

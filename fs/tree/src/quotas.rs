@@ -1,39 +1,43 @@
-//! Directory quotas. A new inode inherits the quota of its directory, and never changes it. The
-//! transaction counts each inode that it saves, so the sums are exact.
+//! Directory quotas. A new inode inherits the quota of its directory, and [`quota_counting`] brings
+//! it to older ones. The transaction counts each inode that it saves, so the sums are exact.
 
 use crate::error::{Error, Result, ensure};
 use crate::keys::RowId;
 use crate::tier_values::TierState;
 use crate::transaction::Transaction;
-use crate::values::{Inode, InodeExtras, Share};
-use crate::{areas, directories, grants};
+use crate::values::Inode;
+use crate::{areas, directories, grants, quota_counting};
+use spline_files::codec::Malformed;
 use spline_files::limits::QUOTAS_LISTED_MAX;
-use spline_files::{DirectoryPath, Errno, Ino, Quota, QuotaChange, QuotaInfo, Usage};
+use spline_files::{DirectoryPath, Errno, Ino, Quota, QuotaChange, QuotaInfo, QuotaStatus, Usage};
 
 /// A store has no size that we know. So that no program takes it for full, it shows 1 PiB.
 const TIER_FREE_BYTES: u64 = 1 << 50;
+
+/// Whether a directory with files may get or lose a quota. That needs rows of level 7.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QuotaCounting {
+    /// Later steps count its files.
+    Allowed,
+    /// It gets no quota, and one that it has loses only its limits.
+    Refused,
+}
 
 pub(crate) fn set(
     tx: &mut Transaction,
     path: &DirectoryPath,
     change: QuotaChange,
+    counting: QuotaCounting,
 ) -> Result<QuotaInfo> {
-    let inode = directories::resolve(tx, path)?;
-    let directory = inode.ino;
+    let mut inode = directories::resolve(tx, path)?;
+    let (directory, is_new) = (inode.ino, !inode.begins_quota());
     ensure(directory != Ino::ROOT, Errno::CrossesQuota)?;
+    ensure(!is_new || quota_counting::quota_around(tx, &inode)?.is_none(), Errno::CrossesQuota)?;
 
-    let old = match inode.extras.quota {
-        Some(own) if own == directory => tx.quota(directory)?,
-        Some(_) => return Err(Errno::CrossesQuota.into()),
-        None => {
-            ensure(inode.counts.names == 0, Errno::NotEmpty)?;
-            areas::ensure_enough(tx)?;
-            let extras = InodeExtras { quota: Some(directory), ..inode.extras };
-            tx.update(RowId::Inode(directory), &Inode { extras, ..inode })?;
-            Quota { path: path.clone(), bytes_max: None, files_max: None, bytes: 0, files: 0 }
-        }
-    };
-
+    // Inodes may still count in a quota that the directory has lost.
+    let none = Quota { path: path.clone(), bytes_max: None, files_max: None, bytes: 0, files: 0 };
+    let old: Option<Quota> = tx.get(RowId::Quota(directory))?;
+    let old = old.or(is_new.then(|| none.clone())).ok_or(Malformed("quota"))?;
     let limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
     let quota = Quota {
         path: path.clone(),
@@ -41,34 +45,54 @@ pub(crate) fn set(
         files_max: limit(change.files_max, old.files_max),
         ..old
     };
-    if quota.bytes_max.or(quota.files_max).is_none() && quota.files == 0 {
-        let extras = InodeExtras { quota: None, ..inode.extras };
-        tx.update(RowId::Inode(directory), &Inode { extras, ..inode })?;
-        tx.remove(RowId::Quota(directory))?;
-    } else {
-        tx.put(RowId::Quota(directory), &quota)?;
+
+    let (may_count, has_limit) =
+        (counting == QuotaCounting::Allowed, quota.bytes_max.or(quota.files_max).is_some());
+    if !has_limit && (is_new || may_count || quota.files == 0) {
+        if !is_new {
+            let inherited = tx.inode(inode.parent)?.extras.quota.filter(|it| *it != directory);
+            quota_counting::transfer(tx, &mut inode, inherited)?;
+        }
+        return Ok(QuotaInfo { directory, quota: none, has_moved: false });
+    }
+
+    tx.put(RowId::Quota(directory), &quota)?;
+    if is_new {
+        ensure(may_count || inode.counts.names == 0, Errno::NotEmpty)?;
+        ensure_none_below(tx, &inode)?;
+        areas::ensure_enough(tx)?;
+        quota_counting::transfer(tx, &mut inode, Some(directory))?;
     }
     Ok(QuotaInfo { directory, quota, has_moved: false })
 }
 
-/// Takes an inode that has been deleted out of its quota. The last one takes the quota along.
-pub(crate) fn release(tx: &mut Transaction, inode: &Inode) -> Result<()> {
-    let Some(directory) = inode.extras.quota else { return Ok(()) };
-    tx.recount(directory, inode.share(), Share::default())?;
+fn ensure_none_below(tx: &mut Transaction, top: &Inode) -> Result<()> {
+    if top.links == directories::EMPTY_LINKS {
+        return Ok(());
+    }
+    let rows = tx.scan::<Quota>(RowId::Quota(Ino::default()));
+    let others: Vec<_> = rows.map(|row| Ok(Ino(row?.number))).collect::<Result<_>>()?;
 
-    if tx.quota(directory)?.files == 0 && tx.find_inode(directory)?.is_none() {
-        tx.remove(RowId::Quota(directory))?;
+    for other in others {
+        let is_below = is_set(tx, other)?
+            && quota_counting::find_upwards(tx, other, &|it| it.ino == top.ino)?.is_some();
+        ensure(!is_below, Errno::CrossesQuota)?;
     }
     Ok(())
 }
 
-pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaInfo>> {
+/// Whether a directory exists, and has a quota of its own.
+fn is_set(tx: &mut Transaction, directory: Ino) -> Result<bool> {
+    Ok(tx.find_inode(directory)?.is_some_and(|it| it.links > 0 && it.begins_quota()))
+}
+
+pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaStatus>> {
     let mut listed = Vec::new();
     while listed.len() < QUOTAS_LISTED_MAX {
         let next = tx.scan::<Quota>(RowId::Quota(Ino(after.0.saturating_add(1)))).next();
         let Some(row) = next.transpose()? else { break };
         after = Ino(row.number);
-        if tx.find_inode(after)?.is_none_or(|directory| directory.links == 0) {
+        if !is_set(tx, after)? {
             continue;
         }
 
@@ -76,7 +100,8 @@ pub(crate) fn list(tx: &mut Transaction, mut after: Ino) -> Result<Vec<QuotaInfo
             Err(Error::Refused(_)) => true,
             found => found?.ino != after,
         };
-        listed.push(QuotaInfo { directory: after, quota: row.value, has_moved });
+        let info = QuotaInfo { directory: after, quota: row.value, has_moved };
+        listed.push(QuotaStatus { info, state: quota_counting::state(tx, after)? });
     }
     Ok(listed)
 }

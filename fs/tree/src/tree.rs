@@ -4,16 +4,18 @@ use crate::error::{Result, ensure};
 use crate::extents::{self, ReadPlan};
 use crate::keys::RowId;
 use crate::mounts::{self, MountRow};
+use crate::quota_counting::{self, CountCursor};
+use crate::quotas::{self, QuotaCounting};
 use crate::rows::Rows;
 use crate::space::{self, RESERVED_BYTES, Runs};
 use crate::tier::Tier;
 use crate::transaction::{Effects, Progress, Request, Transaction};
 use crate::values::{Grantee, Header, StoredAnswer, VERSION, ensure_time};
-use crate::{areas, cleanup, contents, directories, grants, inodes, locks, operations, quotas};
+use crate::{areas, cleanup, contents, directories, grants, inodes, locks, operations};
 use spline_files::limits::IO_BYTES_MAX;
 use spline_files::{
     Attributes, Change, ChangeNumber, DirectoryPath, Errno, ExtentList, Hello, Ino, LockInfo,
-    MountId, Origin, Query, QuotaChange, QuotaInfo, Span, Subject, Time, Usage, Value,
+    MountId, Origin, Query, QuotaChange, QuotaInfo, QuotaStatus, Span, Subject, Time, Usage, Value,
 };
 
 /// One transaction. It sees its own changes, and leaves the rows below as they are.
@@ -162,20 +164,37 @@ impl<'a> Tree<'a> {
         Ok(directories::resolve(&mut self.0, path)?.ino)
     }
 
-    /// Changes the limits of a directory. `NotEmpty` if it has names and no quota yet, and
-    /// `CrossesQuota` if it lies within another quota, or is the root.
-    pub fn set_quota(&mut self, path: &DirectoryPath, change: QuotaChange) -> Result<QuotaInfo> {
-        quotas::set(&mut self.0, path, change)
+    /// Changes the limits of a directory. Without any, its quota ends. `NotEmpty` if counting is
+    /// needed and refused. `CrossesQuota` if it lies within or around another, or is the root.
+    pub fn set_quota(
+        &mut self,
+        path: &DirectoryPath,
+        change: QuotaChange,
+        counting: QuotaCounting,
+    ) -> Result<QuotaInfo> {
+        quotas::set(&mut self.0, path, change, counting)
     }
 
     /// The next quotas whose directories exist.
-    pub fn quotas(&mut self, after: Ino) -> Result<Vec<QuotaInfo>> {
+    pub fn quotas(&mut self, after: Ino) -> Result<Vec<QuotaStatus>> {
         quotas::list(&mut self.0, after)
     }
 
-    /// False only if there is none for sure.
+    /// False only if there is none for sure, and none is being removed.
     pub fn has_quotas(&self) -> bool {
         RowId::Quota(Ino::default()).scan(self.0.rows()).next().is_some()
+            || quota_counting::is_under_way(&self.0)
+    }
+
+    /// Whether [`Self::count_quotas`] has work, and the space for it.
+    pub fn may_count_quotas(&mut self) -> Result<bool> {
+        Ok(quota_counting::is_under_way(&self.0) && quota_counting::has_room(&mut self.0)?)
+    }
+
+    /// Brings inodes into a new quota, or out of one that has ended. Returns how many names it has
+    /// looked at, up to `limit`. A replay has the same result with this step and without.
+    pub fn count_quotas(&mut self, cursor: &mut CountCursor, limit: usize) -> Result<usize> {
+        quota_counting::step(&mut self.0, cursor, limit)
     }
 
     /// Whether writes that were acknowledged early might not fit into an inode's quota.

@@ -11,10 +11,13 @@ use spline_files::{
     Subject, Time, User, Value, coded,
 };
 
-/// The version of keys and values, with which the header begins.
+/// The version of keys and values, with which the header of a new file system begins.
 ///
 /// 1. The first, of level 6.
+/// 2. Of level 7: `Uncounted` and [`InodeExtras::may_cross_quota`].
 pub(crate) const VERSION: u32 = 1;
+/// A file system gets this version when it first counts the files of a quota.
+pub(crate) const COUNTING_VERSION: u32 = 2;
 /// Far above any volume, and low enough that sums of addresses do not overflow.
 pub(crate) const ADDRESS_MAX: u64 = 1 << 60;
 pub(crate) const SETUID: u32 = 0o4000;
@@ -71,9 +74,10 @@ impl Header {
     pub(crate) fn read(rows: &dyn Rows) -> Result<Self, RowError> {
         let bytes = rows.get(&RowId::Header.key())?.ok_or(Malformed("header"))?;
         let version = u32::decode(&mut bytes.clone())?;
-        if version != VERSION {
+        if !(VERSION..=COUNTING_VERSION).contains(&version) {
             return Err(RowError::Unreadable(format!(
-                "its rows have version {version}, and this release reads {VERSION}: upgrade Spline"
+                "its rows have version {version}, and this release reads {VERSION} to \
+                 {COUNTING_VERSION}: upgrade Spline"
             )));
         }
 
@@ -141,11 +145,15 @@ pub(crate) struct InodeExtras {
     /// Of its cold extents, and of those that are not cached.
     pub(crate) stored_bytes: u64,
     pub(crate) cold_bytes: u64,
+    /// It had several names when it was counted, so some may lie outside of its quota.
+    pub(crate) may_cross_quota: bool,
 }
 
 impl Codec for InodeExtras {
     fn encode(&self, out: &mut Encoder) {
-        let fields = [self.quota.unwrap_or_default().0, self.stored_bytes, self.cold_bytes];
+        let Self { quota, stored_bytes, cold_bytes, may_cross_quota } = *self;
+        let fields =
+            [quota.unwrap_or_default().0, stored_bytes, cold_bytes, u64::from(may_cross_quota)];
         let count = fields.iter().rposition(|field| *field > 0).map_or(0, |last| last + 1);
         fields[..count].iter().for_each(|field| field.encode(out));
     }
@@ -157,7 +165,7 @@ impl Codec for InodeExtras {
             _ => u64::decode(input),
         };
         let quota = Some(Ino(next()?)).filter(|quota| quota.0 > 0);
-        Ok(Self { quota, stored_bytes: next()?, cold_bytes: next()? })
+        Ok(Self { quota, stored_bytes: next()?, cold_bytes: next()?, may_cross_quota: next()? > 0 })
     }
 }
 
@@ -209,7 +217,7 @@ coded! {
         pub(crate) counts: InodeTotals,
         /// It has extents beyond its size, and a trim row.
         pub(crate) needs_trim: bool,
-        /// Of a directory. The root is its own parent.
+        /// Of a directory, and of a file that has never had a name. The root is its own parent.
         pub(crate) parent: Ino,
         /// Of a directory: the highest position that it has ever used.
         pub(crate) last_position: u64,
@@ -239,7 +247,7 @@ impl Inode {
     /// Stands in for a deleted file whose extents wait for their trim.
     pub(crate) fn deleted(ino: Ino) -> Self {
         let many = u64::MAX / 2;
-        let extras = InodeExtras { quota: None, stored_bytes: many, cold_bytes: many };
+        let extras = InodeExtras { stored_bytes: many, cold_bytes: many, ..Default::default() };
         let counts = InodeTotals { blocks: many, ..Default::default() };
         Self { ino, extras, counts, ..Self::default() }
     }
@@ -259,9 +267,19 @@ impl Inode {
         self.mode.is(FileType::Directory)
     }
 
+    /// Whether it is a file that has never had a name.
+    pub(crate) fn is_unnamed(&self) -> bool {
+        self.links == 0 && !self.is_directory() && self.parent != Ino::default()
+    }
+
+    /// Whether it is the directory of a quota.
+    pub(crate) fn begins_quota(&self) -> bool {
+        self.extras.quota == Some(self.ino)
+    }
+
     /// What it adds to its quota. The quota's own directory adds nothing.
     pub(crate) fn share(&self) -> Share {
-        let files = u64::from(self.extras.quota != Some(self.ino));
+        let files = u64::from(!self.begins_quota());
         Share { bytes: self.blocks().saturating_mul(BLOCK_BYTES), files }
     }
 

@@ -63,14 +63,29 @@ impl InodeRows {
         self.subdirectories += u64::from(child.is_directory());
         require(child.links > 0 && ino != Ino::ROOT, "names an orphan or the root")?;
         require(!child.is_directory() || child.parent == directory, "has another parent")?;
-        let begins_quota = self.inode.extras.quota.is_none() && child.extras.quota == Some(ino);
-        require(
-            child.extras.quota == self.inode.extras.quota || begins_quota,
-            "has another quota",
-        )?;
+        require(self.fits_quota(rows, &child, position)?, "has another quota")?;
 
         let listed = get::<Listed>(rows, RowId::Position { directory, position })?;
         require(listed.is_some_and(|at| at.ino == ino && at.name.bytes() == name), "is not listed")
+    }
+
+    /// Whether the inode at a position may count in the quota that it names.
+    fn fits_quota(&self, rows: &dyn Rows, child: &Inode, position: u64) -> Verdict<bool> {
+        let (directory, quota) = (self.ino(), self.inode.extras.quota);
+        if child.extras.quota == quota
+            || (child.extras.may_cross_quota && !child.is_directory())
+            || (child.begins_quota() && quota.is_none())
+        {
+            return Ok(true);
+        }
+
+        if child.begins_quota() || quota == Some(child.ino) {
+            // This directory must be about to leave its quota.
+            let first = RowId::Uncounted { quota: None, directory: Ino::default() };
+            return Ok(first.scan_outer(rows).next().is_some());
+        }
+        let counted = get::<u64>(rows, RowId::Uncounted { quota, directory })?;
+        Ok(counted.is_some_and(|counted| position > counted))
     }
 
     pub(super) fn add_position(&mut self, position: u64) -> Verdict {
@@ -104,7 +119,8 @@ impl InodeRows {
         if counts != inode.counts {
             return Err(format!("records {:?}, but has {counts:?}", inode.counts).as_str().into());
         }
-        let extras = InodeExtras { quota: inode.extras.quota, ..self.extras };
+        let InodeExtras { quota, may_cross_quota, .. } = inode.extras;
+        let extras = InodeExtras { quota, may_cross_quota, ..self.extras };
         require(extras == inode.extras, "miscounts its cold bytes")?;
         require(self.positions == counts.names, "lists other names than it has")?;
         let target_bytes = inode.mode.is(FileType::Symlink).then_some(inode.size);

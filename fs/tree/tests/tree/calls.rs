@@ -4,6 +4,7 @@ use crate::fixture::*;
 use bytes::Bytes;
 use spline_files::codec::Codec;
 use spline_files::*;
+use spline_tree::QuotaCounting;
 
 pub(crate) const ROOT: Ino = Ino::ROOT;
 /// The first inode number of mount `A`.
@@ -18,6 +19,11 @@ pub(crate) fn link(directory: Ino, name: &str) -> Link {
 pub(crate) fn create(link: Link, file_type: FileType) -> Create {
     let (mode, target) = (Mode::new(file_type, 0o666), "to".into());
     Create { link, mode, umask: 0o022, user: USER, device: 0, target, if_exists: IfExists::Fail }
+}
+
+pub(crate) fn create_unnamed(directory: Ino) -> Change {
+    let mode = Mode::new(FileType::Regular, 0o666);
+    Change::CreateUnnamed { directory, mode, umask: 0o022, user: USER }
 }
 
 pub(crate) fn write(ino: Ino, offset: u64, data: impl Into<Bytes>) -> Change {
@@ -72,7 +78,8 @@ impl Fixture {
     }
 
     pub(crate) fn set_quota(&mut self, path: &str, change: QuotaChange) -> Result<Quota, Errno> {
-        self.run(|tree| tree.set_quota(&path.parse().unwrap(), change)).map(|set| set.quota)
+        let path = path.parse().unwrap();
+        self.run(|tree| tree.set_quota(&path, change, QuotaCounting::Allowed)).map(|set| set.quota)
     }
 
     /// A new directory with a quota.
@@ -98,6 +105,13 @@ impl Fixture {
 
     pub(crate) fn make(&mut self, directory: Ino, name: &str, file_type: FileType) -> Ino {
         match self.change(Change::Create(create(link(directory, name), file_type))) {
+            Ok(Value::Inode(ino)) => ino,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) fn unnamed(&mut self, directory: Ino) -> Ino {
+        match self.change(create_unnamed(directory)) {
             Ok(Value::Inode(ino)) => ino,
             other => panic!("{other:?}"),
         }

@@ -3,7 +3,7 @@
 use crate::calls::*;
 use crate::fixture::*;
 use spline_files::*;
-use spline_tree::{Grantee, StoredAnswer, Tree, check};
+use spline_tree::{CountCursor, Grantee, StoredAnswer, Tree, check};
 
 /// A file system with rows of all tables.
 pub(crate) fn sample() -> Fixture {
@@ -58,10 +58,25 @@ fn rows_of_version_1_with_a_tier() {
 }
 
 #[test]
+fn what_version_2_adds() {
+    let mut fs = Fixture::new();
+    let directory = fs.make(ROOT, "d", FileType::Directory);
+    let ino = fs.make(directory, "f", FileType::Regular);
+    fs.apply(Change::Link { ino, link: link(directory, "g") });
+    fs.set_quota("/d", QuotaChange { bytes_max: None, files_max: Some(9) }).unwrap();
+    fs.run(|tree| tree.count_quotas(&mut CountCursor::default(), 1)).unwrap();
+
+    let row = |key: &[u8]| fs.rows.changes[key].clone().unwrap();
+    assert_eq!(row(b"H")[0], 2);
+    assert_eq!(row(b"K\x03\x01\0\0d\x03\x01\0\0")[..], [3]);
+    assert!(row(b"I\x03\x01\0\x01").ends_with(&[0x80, 0x80, 4, 0, 0, 1]));
+}
+
+#[test]
 fn a_later_version_is_refused() {
     let mut fs = Fixture::new();
-    fs.set_field(b"H", 0, 2);
-    assert!(Tree::new(&fs.rows).origin().unwrap_err().to_string().contains("version 2"));
+    fs.set_field(b"H", 0, 3);
+    assert!(Tree::new(&fs.rows).origin().unwrap_err().to_string().contains("version 3"));
     assert!(check(&fs.rows, &0.into()).is_err());
     assert_eq!(fs.run(|tree| tree.format(64 * MIB, Origin::default(), NOW)), Err(Errno::Exists));
 }

@@ -5,11 +5,15 @@ use crate::fixture::*;
 use bytes::Bytes;
 use spline_files::Errno::*;
 use spline_files::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 struct Node {
     is_directory: bool,
+    is_unnamed: bool,
+    has_quota: bool,
+    /// A further name may have tied it to another quota.
+    was_linked: bool,
     names: BTreeMap<Bytes, Ino>,
     data: Vec<u8>,
     version: u64,
@@ -42,8 +46,16 @@ impl Model {
                 let node = self.nodes.get(ino).ok_or(Stale)?;
                 ensure(self.find(link)?.is_none(), Exists)?;
                 ensure(!node.is_directory, NotPermitted)?;
-                ensure(self.is_linked(*ino), NotFound)?;
+                ensure(self.is_linked(*ino) || node.is_unnamed, NotFound)?;
                 self.set(link, Some(*ino))?;
+                let node = self.nodes.get_mut(ino).unwrap();
+                (node.was_linked, node.is_unnamed) = (!node.is_unnamed, false);
+            }
+            Change::CreateUnnamed { directory, .. } => {
+                self.find(&link(*directory, "a"))?;
+                ensure(self.is_linked(*directory), NotFound)?;
+                self.nodes.insert(Ino(self.next), Node { is_unnamed: true, ..Node::default() });
+                self.next += 1;
             }
             Change::Unlink(link) | Change::RemoveDirectory(link) => {
                 let ino = self.find(link)?.ok_or(NotFound)?;
@@ -73,6 +85,52 @@ impl Model {
             other => panic!("the model lacks {other:?}"),
         }
         Ok(())
+    }
+
+    /// Gives a directory a quota, or takes that away.
+    pub(crate) fn set_quota(&mut self, path: &str, has_quota: bool) -> Result<(), Errno> {
+        let mut top = ROOT;
+        for name in path.split('/') {
+            top = self.find(&link(top, name))?.ok_or(NotFound)?;
+            ensure(self.nodes[&top].is_directory, NotDirectory)?;
+        }
+        ensure(self.quota_around(top).is_none_or(|around| around == top), CrossesQuota)?;
+        let has_inner = self.below(top).iter().any(|ino| self.nodes[ino].has_quota);
+        ensure(!has_quota || !has_inner, CrossesQuota)?;
+
+        self.nodes.get_mut(&top).unwrap().has_quota = has_quota;
+        Ok(())
+    }
+
+    /// For a file system without orphans, whose quotas are counted.
+    pub(crate) fn assert_has_quotas(&self, fs: &mut Fixture) {
+        let listed = fs.run(|tree| tree.quotas(Ino(0))).unwrap();
+        let tops = self.nodes.iter().filter(|(_, node)| node.has_quota).map(|(ino, _)| *ino);
+        assert_eq!(Vec::from_iter(listed.iter().map(|it| it.info.directory)), Vec::from_iter(tops));
+
+        let linked = self.nodes.iter().filter(|(_, node)| node.was_linked).map(|(ino, _)| *ino);
+        let linked = BTreeSet::from_iter(linked);
+        for QuotaStatus { info, state } in listed {
+            let mut sum = |inodes: BTreeSet<Ino>| {
+                let blocks: u64 = inodes.iter().map(|ino| fs.stat(*ino).blocks).sum();
+                [inodes.len() as u64, blocks * BLOCK as u64]
+            };
+            let below = self.below(info.directory);
+            let (least, most) = (sum(&below - &linked), sum(&below | &linked));
+
+            let found = [info.quota.files, info.quota.bytes];
+            let fits = (0..found.len()).all(|at| (least[at]..=most[at]).contains(&found[at]));
+            assert!(fits && state == QuotaState::InForce, "{info:?} {state:?} {least:?} {most:?}");
+        }
+    }
+
+    fn below(&self, top: Ino) -> BTreeSet<Ino> {
+        self.nodes.keys().copied().filter(|&ino| ino != top && self.contains(top, ino)).collect()
+    }
+
+    fn quota_around(&self, directory: Ino) -> Option<Ino> {
+        let mut tops = self.nodes.iter().filter(|(_, node)| node.has_quota).map(|(ino, _)| *ino);
+        tops.find(|&top| self.contains(top, directory))
     }
 
     pub(crate) fn clean(&mut self) {
@@ -109,6 +167,7 @@ impl Model {
     fn rename(&mut self, from: &Link, to: &Link, mode: RenameMode) -> Result<(), Errno> {
         let (source, target) = (self.find(from)?, self.find(to)?);
         let source = source.filter(|_| self.is_linked(to.directory)).ok_or(NotFound)?;
+        ensure(self.quota_around(from.directory) == self.quota_around(to.directory), CrossesQuota)?;
         let exchanges = mode == RenameMode::Exchange;
         ensure(mode != RenameMode::NoReplace || target.is_none(), Exists)?;
         ensure(!exchanges || target.is_some(), NotFound)?;

@@ -15,6 +15,18 @@ fn a_listing_goes_on_behind_its_position() {
 }
 
 #[test]
+fn a_listing_from_the_start_tells_where_later_names_begin() {
+    let mut fs = Fixture::new();
+    fs.file("a");
+    fs.file("b");
+    let first = Value::FirstEntries { entries: fs.list(ROOT, 0, 3), last_position: 4 };
+    assert_eq!(fs.query(Query::ListFromStart { directory: ROOT, count: 3 }), Ok(first));
+
+    fs.apply(rename(link(ROOT, "a"), link(ROOT, "c")));
+    assert_eq!(fs.list(ROOT, 4, 9)[0].name, "c");
+}
+
+#[test]
 fn only_a_directory_with_a_new_parent_waits_for_the_commit() {
     let mut fs = Fixture::new();
     let [top, _] = ["a", "b"].map(|name| fs.make(ROOT, name, FileType::Directory));

@@ -70,23 +70,25 @@ fn nothing_crosses_a_quota_but_its_own_directory() {
 
     fs.apply(rename(link(ROOT, "one"), link(ROOT, "renamed")));
     let listed = fs.run(|tree| tree.quotas(Ino(0))).unwrap();
-    assert_eq!(Vec::from_iter(listed.iter().map(|it| it.has_moved)), [true, false]);
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| it.info.has_moved)), [true, false]);
     fs.assert_whole();
 }
 
 #[test]
-fn a_quota_needs_an_empty_directory_outside_of_others() {
+fn a_quota_needs_a_directory_that_lies_neither_within_nor_around_another() {
     let mut fs = Fixture::new();
     let (top, used) =
         (fs.limited("q", Some(MIB), None), fs.make(ROOT, "used", FileType::Directory));
     fs.make(top, "d", FileType::Directory);
     fs.make(used, "f", FileType::Regular);
+    fs.make(used, "inner", FileType::Directory);
 
     let change = QuotaChange { bytes_max: None, files_max: Some(5) };
+    fs.set_quota("/used/inner", change).unwrap();
     for (path, errno) in [
         ("/", Errno::CrossesQuota),
         ("/q/d", Errno::CrossesQuota),
-        ("/used", Errno::NotEmpty),
+        ("/used", Errno::CrossesQuota),
         ("/used/f", Errno::NotDirectory),
         ("/missing", Errno::NotFound),
     ] {

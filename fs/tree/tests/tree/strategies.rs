@@ -44,6 +44,7 @@ pub(crate) fn name_change() -> impl Strategy<Value = Change> {
         2 => (name(), select(&[Regular, Directory][..]))
             .prop_map(|(link, file_type)| Change::Create(create(link, file_type))),
         1 => (file(), name()).prop_map(|(ino, link)| Change::Link { ino, link }),
+        1 => name().prop_map(|link| create_unnamed(link.directory)),
         1 => name().prop_map(Change::Unlink),
         1 => name().prop_map(Change::RemoveDirectory),
         4 => (name(), name(), select(&[Replace, Replace, NoReplace, Exchange][..]))
@@ -109,6 +110,7 @@ pub(crate) fn message() -> impl Strategy<Value = ToServer> {
             Query::Read { ino, offset, length: other as u32 },
             Query::Seek { ino, offset, finds_hole: other % 2 == 0 },
             Query::List { directory: ROOT, after: offset, count: other as u32 },
+            Query::ListFromStart { directory: ino, count: other as u32 },
             Query::TestLock { ino, lock: range(LockType::Shared, offset, other) },
             Query::Target(ino),
             Query::XattrNames(ino),
