@@ -25,6 +25,12 @@ declare_metrics! {
         pub(crate) commit_waits: Counter => "commit_waits", "Answers that have waited for a commit";
         pub(crate) invalidations: Counter
             => "invalidations", "Invalidations that were sent to mounts";
+        pub(crate) overtakes: Counter
+            => "overtakes", "Queries and answers that have overtaken a waiting one of their mount";
+        pub(crate) create_races: Counter
+            => "create_races", "Opens that were sent back, as another mount had made their name";
+        pub(crate) quota_names: Counter
+            => "quota_names", "Names that were looked at to count or to remove a quota";
         pub(crate) evictions: Counter => "evictions", "Mounts that were evicted";
         pub(crate) freed_bytes: Counter => "freed_bytes", "Bytes that were discarded and freed";
         pub(crate) pool_full_refusals: Counter

@@ -1,14 +1,18 @@
 //! The mounts of one file system, and what they must wait for because of one another: commits and
 //! invalidations. Must never know what an operation does.
 
+mod answer_order;
+mod contended_names;
 mod leases;
 mod mount;
 
+pub(crate) use answer_order::{ChangeScope, Order, Scope};
 pub(crate) use mount::{
     Conditions, Connection, Held, Mount, Operation, Outgoing, Queued, WaitForSpace,
 };
 
 use crate::storage::BatchNumber;
+use contended_names::ContendedNames;
 use leases::{Lease, Leases};
 use prometheus_client::metrics::counter::Counter;
 use spline_files::limits::MOUNT_REQUESTS_MAX;
@@ -30,6 +34,7 @@ struct Mark {
 
 pub(crate) struct Mounts {
     pub(crate) all: BTreeMap<MountId, Mount>,
+    pub(crate) contended_names: ContendedNames,
     marks: HashMap<Ino, Mark>,
     /// The inodes whose cold data has been copied into a batch, until that is durable.
     fetched: HashMap<Ino, BatchNumber>,
@@ -52,7 +57,8 @@ impl Mounts {
             (row.id, mount)
         }));
         let (marks, fetched) = (HashMap::new(), HashMap::new());
-        Self { all, marks, fetched, leases, committing: Vec::new(), invalidations }
+        let (contended_names, committing) = (ContendedNames::default(), Vec::new());
+        Self { all, contended_names, marks, fetched, leases, committing, invalidations }
     }
 
     pub(crate) fn ids_of(&self, is_wanted: impl Fn(&Mount) -> bool) -> Vec<MountId> {
@@ -109,12 +115,11 @@ impl Mounts {
         }
     }
 
-    /// Sends those answers of a mount that need not wait any more.
-    pub(crate) fn release(&mut self, id: MountId, durable: BatchNumber) {
-        let Some(mount) = self.all.get_mut(&id) else { return };
-        mount.release(|Conditions { batch, invalidations }| {
-            *batch <= durable && !invalidations.iter().any(|id| self.leases.is_pending(*id))
-        });
+    /// Sends those answers of a mount that need not wait any more. Returns how many of them have
+    /// overtaken others.
+    pub(crate) fn release(&mut self, id: MountId, durable: BatchNumber, now: Moment) -> u64 {
+        let Some(mount) = self.all.get_mut(&id) else { return 0 };
+        mount.release(durable, now, |invalidation| self.leases.is_pending(invalidation))
     }
 
     pub(crate) fn grant(
@@ -159,6 +164,7 @@ impl Mounts {
 
     pub(crate) fn expire_leases(&mut self, now: Moment) {
         self.leases.retain(|lease| lease.until > now);
+        self.contended_names.expire(now);
     }
 
     /// For a mount whose kernel caches nothing any more. Those of an evicted mount must expire.

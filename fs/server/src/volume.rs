@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use spline_types::space::SpacePriority;
-use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
+use spline_types::{ByteRange, Epoch, Era, Fault, Level, Replication};
 
 /// The bytes that a volume may still take of its pool and tenant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,6 +39,11 @@ pub trait Volume: Send + Sync + 'static {
     /// As the metadata server has last said; `None` if it has not.
     fn room(&self) -> Option<Room> {
         None
+    }
+
+    /// The cluster's, as far as the server has heard.
+    fn level(&self) -> Level {
+        Level::FILE_SYSTEMS
     }
 
     /// `None` if all data must pass the server.

@@ -20,6 +20,8 @@ use tokio::time::timeout;
 const PERIOD: Duration = Duration::from_secs(1);
 /// Longest wait for the mounts' answers. It outlasts a lease, for which an answer may be held back.
 const ROUND_LIMIT: Duration = Duration::from_secs(6);
+/// Time for a program that has just looked a name up to open its file, although that is deleted.
+const OPEN_PAUSE: Duration = Duration::from_millis(300);
 /// Orphans in one question.
 const ROUND_ORPHANS: usize = 16_384;
 /// Orphans in one step. Answers wait for each step's commit.
@@ -119,6 +121,11 @@ fn revoke_grants(engine: &mut Engine) -> Result<bool, StorageError> {
 /// Leaves those orphans in `closed` that no mount has open. Returns whether all have answered.
 async fn ask(shared: &Shared, orphans: &[Ino]) -> Result<bool, StorageError> {
     shared.sync().await;
+    if orphans.len() < ROUND_ORPHANS {
+        let is_awaited = shared.until(|it| it.cleaning.awaited >= it.cleaning.begun);
+        drop(timeout(OPEN_PAUSE, is_awaited).await);
+    }
+
     let in_the_way = shared.engine().mounts.ids_of(|mount| mount.is_presumed_dead());
     for id in in_the_way {
         shared.until(Engine::may_maintain).await;
@@ -163,7 +170,11 @@ fn delete_closed(engine: &mut Engine) -> Result<bool, StorageError> {
         if engine.store.has_room()
             && let Some(ino) = engine.cleaning.closed.pop_first()
         {
-            engine.maintain(|tree| tree.delete_orphan(ino))?;
+            // An unnamed file may have got a name since the orphans were listed.
+            engine.maintain(|tree| match tree.attributes(ino)?.links {
+                0 => tree.delete_orphan(ino),
+                _ => Ok(()),
+            })?;
         }
     }
     Ok(!engine.cleaning.closed.is_empty())

@@ -6,7 +6,11 @@ use super::tier;
 use crate::mounts::Mount;
 use crate::rights::Rights;
 use crate::storage::StorageError;
-use spline_files::{DirectoryPath, Errno, Info, QuotaChange, QuotaInfo, ToMount, ToServer};
+use spline_files::{
+    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, QuotaStatus, ToMount, ToServer,
+};
+use spline_tree::QuotaCounting;
+use spline_types::Level;
 use tokio::time::sleep;
 
 const LISTED_LOCKS_MAX: usize = 1000;
@@ -29,11 +33,10 @@ pub(super) async fn answer(
             shared.sync().await;
             ToMount::Resolved(directory)
         }
-        ToServer::Quotas { after } => {
-            let quotas = shared.update_quietly(|it| it.try_maintain(|tree| tree.quotas(after)))?;
-            let damaged = |_| ToMount::Refused { reason: "its quotas are damaged".into() };
-            quotas.map_or_else(damaged, ToMount::Quotas)
-        }
+        ToServer::Quotas { after } => quotas(shared, after, |all| {
+            ToMount::Quotas(all.into_iter().map(|quota| quota.info).collect())
+        })?,
+        ToServer::QuotaStatuses { after } => quotas(shared, after, ToMount::QuotaStatuses)?,
         ToServer::TierUsage => ToMount::TierUsage(shared.engine().tree().tier().usage()?),
         ToServer::Walk(walk) if !rights.is_confined() => {
             ToMount::Walked(tier::walk(shared, walk).await?)
@@ -59,6 +62,16 @@ fn info(engine: &Engine) -> Result<Info, StorageError> {
     })
 }
 
+fn quotas(
+    shared: &Shared,
+    after: Ino,
+    message_of: fn(Vec<QuotaStatus>) -> ToMount,
+) -> Result<ToMount, StorageError> {
+    let quotas = shared.update_quietly(|it| it.try_maintain(|tree| tree.quotas(after)))?;
+    let damaged = |_| ToMount::Refused { reason: "its quotas are damaged".into() };
+    Ok(quotas.map_or_else(damaged, message_of))
+}
+
 async fn evict(shared: &Shared, host: &str) -> Result<u32, StorageError> {
     let mounts = shared.engine().mounts.ids_of(|mount| mount.host == host);
 
@@ -81,7 +94,9 @@ async fn set_quota(
 ) -> Result<Result<QuotaInfo, Errno>, StorageError> {
     let set = |engine: &mut Engine| {
         engine.has_quotas = true;
-        engine.try_maintain(|tree| tree.set_quota(path, change))
+        let may_count = engine.store.io().level() >= Level::QUOTA_COUNTING;
+        let counting = if may_count { QuotaCounting::Allowed } else { QuotaCounting::Refused };
+        engine.try_maintain(|tree| tree.set_quota(path, change, counting))
     };
     let quota = shared.update_when(Engine::may_maintain, set).await?;
     shared.sync().await;

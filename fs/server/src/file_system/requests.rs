@@ -6,7 +6,9 @@
 use super::cold_reads;
 use super::engine::Engine;
 use super::tiering::TierError;
-use crate::mounts::{Conditions, Connection, Held, Operation, Outgoing, WaitForSpace};
+use crate::mounts::{
+    ChangeScope, Conditions, Connection, Held, Operation, Order, Outgoing, Scope, WaitForSpace,
+};
 use crate::storage::StorageError;
 use spline_files::limits::SMALL_FILE_BYTES_MAX;
 use spline_files::{
@@ -15,6 +17,8 @@ use spline_files::{
 };
 use spline_process::clock::Moment;
 use spline_tree::{Error, Grantee, Progress, Request, RowError, StoredAnswer, Tree};
+use spline_types::Level;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Longest wait of a change for the space of deleted files.
@@ -23,6 +27,8 @@ const SPACE_WAIT_LIMIT: Duration = Duration::from_secs(45);
 const SILENT_WAIT_LIMIT: Duration = Duration::from_secs(4);
 /// The same while mounts have grants, which they give back after 5 s without a direct write.
 const GRANT_WAIT_LIMIT: Duration = Duration::from_secs(8);
+/// Longest wait for a lower count of a quota. The cleaner may be busy with the files of others.
+const QUOTA_WAIT_LIMIT: Duration = Duration::from_secs(4);
 /// Longest wait of an allocation for reports, while the pool has some room.
 const REPORT_WAIT_LIMIT: Duration = Duration::from_secs(8);
 /// Longest wait of a change for the tier to make room.
@@ -49,8 +55,10 @@ pub(super) fn advance(engine: &mut Engine, mount: MountId, now: Moment) -> bool 
         engine.is_serving() && Execution { engine, mount, now, lease_end }.next() == Some(true);
 
     // Reading pages may have taken any time.
-    if engine.is_proven(Moment::now()) {
-        engine.mounts.release(mount, engine.store.durable_batch());
+    let now = Moment::now();
+    if engine.is_proven(now) {
+        let overtakes = engine.mounts.release(mount, engine.store.durable_batch(), now);
+        engine.opening.metrics.overtakes.inc_by(overtakes);
     }
     has_more
 }
@@ -74,7 +82,8 @@ pub(super) fn replay(
         }
     };
     if is_done {
-        tree.record(mount, request.number, request.number, None)?;
+        // Its answer may have overtaken others, which the mount still needs.
+        tree.record(mount, request.number, request.received, None)?;
     }
 
     let mut effects = tree.finish()?;
@@ -111,7 +120,7 @@ impl Execution<'_> {
         let mount = mounts.all.get_mut(&self.mount)?;
         let Outcome::Answer(mut conditions, outgoing) = outcome else {
             mount.queue.push_front(queued);
-            return Some(matches!(outcome, Outcome::Again));
+            return Some(matches!(outcome, Outcome::Again) || self.bring_query_forward());
         };
 
         conditions.batch = conditions.batch.max(*barrier);
@@ -123,13 +132,59 @@ impl Execution<'_> {
         Some(!mount.queue.is_empty())
     }
 
+    /// Lets a query overtake the requests that are blocked. Returns whether there was one. Changes
+    /// keep their order (`change_once`).
+    fn bring_query_forward(&mut self) -> bool {
+        let Some(mount) = self.engine.mounts.all.get(&self.mount) else { return false };
+        let is_query = |operation: &Operation| matches!(operation, Operation::Query { .. });
+        if !mount.queue.iter().any(|queued| is_query(&queued.operation)) {
+            return false;
+        }
+
+        let mut written = BTreeSet::new();
+        let found = mount.queue.iter().enumerate().position(|(at, it)| match &it.operation {
+            Operation::Change(request) => {
+                written.extend(request.change.written_file());
+                false
+            }
+            Operation::Query { query, .. } => at > 0 && self.may_overtake(query, &written),
+        });
+
+        let (Some(at), Some(mount)) = (found, self.engine.mounts.all.get_mut(&self.mount)) else {
+            return false;
+        };
+        mount.queue.make_contiguous()[..=at].rotate_right(1);
+        self.engine.opening.metrics.overtakes.inc();
+        true
+    }
+
+    /// The callers of other changes still wait, so only writes must precede a query.
+    fn may_overtake(&self, query: &Query, written: &BTreeSet<Ino>) -> bool {
+        match query {
+            Query::Lookup(link) if self.engine.mounts.contended_names.contains(link) => false,
+            _ if written.is_empty() => true,
+            Query::Sync => false,
+            Query::Read { ino, .. } | Query::ReadOrLocate { ino, .. } => !written.contains(ino),
+            _ => {
+                // Its execution reports any failure.
+                let mut tree = self.engine.tree();
+                let value = tree.query(self.mount, query);
+                drop(value.and_then(|value| attributes_of(&mut tree, &value, &[])));
+                !tree.touched().iter().any(|ino| written.contains(ino))
+            }
+        }
+    }
+
     fn change(
         &mut self,
         request: &ChangeRequest,
         wait: &mut Option<WaitForSpace>,
     ) -> Result<Outcome, Error> {
         let Self { mount, now, .. } = *self;
-        if !self.engine.store.has_room_for_requests() {
+        let names = &mut self.engine.mounts.contended_names;
+        if request.change.new_name().is_some_and(|link| names.must_wait(link, mount, now))
+            || !self.engine.store.has_room_for_requests()
+        {
             return Ok(Outcome::Blocked);
         }
         let store = &mut self.engine.store;
@@ -144,6 +199,10 @@ impl Execution<'_> {
         let context = Request { mount, grantee, time: request.time, is_replay: false };
         let progress = if is_read_only && !request.change.is_about_locks() {
             Err(Errno::ReadOnly)
+        } else if matches!(request.change, Change::CreateUnnamed { .. })
+            && self.engine.store.io().level() < Level::UNNAMED_FILES
+        {
+            Err(Errno::Unsupported)
         } else {
             refusal_of(tree.change(context, &request.change))?
         };
@@ -193,7 +252,7 @@ impl Execution<'_> {
         tree.record(mount, request.number, request.received, Some(&stored))?;
         let mut effects = tree.finish()?;
 
-        let Engine { store, mounts, status, is_space_low, opening, .. } = self.engine;
+        let Engine { store, mounts, cleaning, status, is_space_low, opening, .. } = self.engine;
         store.apply(&mut effects);
         mounts.all.entry(mount).and_modify(|mount| mount.executed = request.number);
         *is_space_low = effects.is_space_low;
@@ -215,6 +274,8 @@ impl Execution<'_> {
         let batch = if waits { store.open_batch() } else { store.durable_batch() };
         if stored.result.is_ok() {
             mounts.mark(mount, &touched, store.open_batch());
+            // An orphan may have got a name, and have been opened, since the cleaner's question.
+            touched.iter().for_each(|ino| _ = cleaning.closed.remove(ino));
         }
 
         match (&request.change, &stored.result) {
@@ -224,14 +285,41 @@ impl Execution<'_> {
                 opening.metrics.direct_written_bytes.inc_by(map.span.length);
             }
             (Change::Lock { ino, .. }, Err(Errno::Again)) => mounts.refuse_lock(mount, *ino),
+            (Change::Create(create), Err(Errno::Stale)) => {
+                mounts.contended_names.note_race(&create.link, now);
+                opening.metrics.create_races.inc();
+            }
             _ => effects.unlocked.iter().for_each(|ino| mounts.announce_unlock(*ino)),
         }
+        if let Some(link) = request.change.new_name() {
+            mounts.contended_names.end_turn(link, now);
+        }
         let invalidations = mounts.revoke(mount, &stored.changed, now);
+        let order = self.order_of_change(request, touched);
 
         let mut answer = self.answer(request.number.0, stored.result, stored.inodes);
         self.lease_inodes(&mut answer);
         self.lease_new_names(&mut answer, &request.change);
-        Ok(Outcome::Answer(Conditions { batch, invalidations }, message(answer)))
+        Ok(Outcome::Answer(Conditions { batch, invalidations, order }, message(answer)))
+    }
+
+    fn order_of_change(&self, request: &ChangeRequest, mut inodes: Vec<Ino>) -> Order {
+        let Engine { store, is_space_low, .. } = &*self.engine;
+        // A write may be refused before its file is read.
+        let written = request.change.written_file();
+        inodes.extend(written.filter(|ino| !inodes.contains(ino)));
+
+        // A replay at an older server deletes the stored answers that were overtaken. A full file
+        // system stores only few.
+        let may_overtake_changes = store.io().level() >= Level::OVERTAKING && !is_space_low;
+        let change = ChangeScope {
+            number: request.number,
+            batch: store.open_batch(),
+            is_write: written.is_some(),
+            may_overtake_changes,
+        };
+        let follows_writes = request.change.is_about_locks();
+        Order::Within(Scope { inodes, executed_at: self.now, follows_writes, change: Some(change) })
     }
 
     /// Removes the reason of a refusal, or waits for that, if possible.
@@ -250,6 +338,17 @@ impl Execution<'_> {
             if wait.is_for_uploads {
                 wait.pass = pass;
             }
+            if errno == Errno::QuotaExceeded {
+                let mount = engine.mounts.all.get_mut(&self.mount)?;
+                let is_late = self.now > wait.since + QUOTA_WAIT_LIMIT;
+                if is_late {
+                    mount.slow_pass = engine.cleaning.begun;
+                }
+                if is_late || engine.cleaning.ended < mount.slow_pass {
+                    return None;
+                }
+            }
+
             // An allocation takes no blocks, and counts grants and retired blocks as free.
             let allocated_bytes = match change {
                 Change::Fallocate(call) if !call.punches => Some(call.length),
@@ -317,6 +416,12 @@ impl Execution<'_> {
     }
 
     fn query(&mut self, id: u64, query: &Query) -> Result<Outcome, Error> {
+        if let Query::Lookup(link) = query
+            && self.engine.mounts.contended_names.must_wait(link, self.mount, self.now)
+        {
+            return Ok(Outcome::Blocked);
+        }
+
         self.engine.status.queries += 1;
         match *query {
             Query::Read { ino, offset, length } => return self.read(id, ino, offset, length),
@@ -326,7 +431,7 @@ impl Execution<'_> {
                     .map_or_else(|| self.read(id, ino, offset, length), Ok);
             }
             Query::Sync => return Ok(self.sync(id)),
-            Query::List { directory, .. }
+            Query::List { directory, .. } | Query::ListFromStart { directory, .. }
                 if self.engine.mounts.has_other_writer(directory, self.mount, self.now) =>
             {
                 self.lease_end = self.lease_end.min(self.now + SHORT_LEASE);
@@ -338,14 +443,24 @@ impl Execution<'_> {
         let mut tree = self.engine.tree();
         let result = refusal_of(tree.query(self.mount, query))?;
         let inodes = attributes_of(&mut tree, result.as_ref().unwrap_or(&Value::Done), &[])?;
-        let conditions = self.conditions_of(&tree.touched());
+        let conditions = self.conditions_of(tree.touched());
         drop(tree);
+
+        let names = &mut self.engine.mounts.contended_names;
+        match (query, &result) {
+            (Query::Lookup(link), Err(Errno::NotFound)) => {
+                names.begin_turn(link, self.mount, self.now)
+            }
+            (Query::Lookup(link), _) => names.end_turn(link, self.now),
+            _ => {}
+        }
 
         let mut answer = self.answer(id, result, inodes);
         self.lease_inodes(&mut answer);
         answer.has_name_lease = match (query, &answer.result) {
             (Query::Lookup(link), Ok(_) | Err(Errno::NotFound)) => self.lease_name(link.clone()),
-            (&Query::List { directory, .. }, Ok(Value::Entries(entries))) => {
+            (&Query::List { directory, .. }, Ok(Value::Entries(entries)))
+            | (&Query::ListFromStart { directory, .. }, Ok(Value::FirstEntries { entries, .. })) => {
                 let mut names = entries.iter().flat_map(|entry| Name::new(entry.name.clone()));
                 names.all(|name| self.lease(&Subject::Name(Link { directory, name })))
             }
@@ -379,7 +494,7 @@ impl Execution<'_> {
             // Later a newer server may have given the blocks to another file.
             (Moment::now() < proven_until.get()).then_some(ToMount::Answer(answer))
         });
-        Ok(Outcome::Answer(self.conditions_of(&[ino]), Outgoing::Deferred(answer)))
+        Ok(Outcome::Answer(self.conditions_of(vec![ino]), Outgoing::Deferred(answer)))
     }
 
     /// The extents of a large file, if the volume has all data of the read, and the mount can read
@@ -410,7 +525,7 @@ impl Execution<'_> {
         let value = Value::Extents(ExtentList { epoch: epoch.get(), ..list });
         let mut answer = self.answer(id, Ok(value), vec![attributes]);
         self.lease_inodes(&mut answer);
-        Ok(Some(Outcome::Answer(Conditions::default(), message(answer))))
+        Ok(Some(Outcome::Answer(self.conditions_of(vec![ino]), message(answer))))
     }
 
     /// `synced_is_durable`
@@ -421,7 +536,10 @@ impl Execution<'_> {
             committed.await;
             Some(ToMount::Answer(answer))
         });
-        Outcome::Answer(Conditions::default(), Outgoing::Deferred(answer))
+        let scope =
+            Scope { inodes: Vec::new(), executed_at: self.now, follows_writes: true, change: None };
+        let conditions = Conditions { order: Order::Within(scope), ..Conditions::default() };
+        Outcome::Answer(conditions, Outgoing::Deferred(answer))
     }
 
     /// Damage fails only the requests that meet it. But after a failed read redb serves no other,
@@ -449,9 +567,11 @@ impl Execution<'_> {
         self.engine.mounts.all.get(&self.mount)?.connection()
     }
 
-    fn conditions_of(&self, touched: &[Ino]) -> Conditions {
-        let batch = self.engine.mounts.shared_batch(self.mount, touched);
-        Conditions { batch, invalidations: Vec::new() }
+    /// Those of a query that has touched `inodes`.
+    fn conditions_of(&self, inodes: Vec<Ino>) -> Conditions {
+        let batch = self.engine.mounts.shared_batch(self.mount, &inodes);
+        let scope = Scope { inodes, executed_at: self.now, follows_writes: false, change: None };
+        Conditions { batch, invalidations: Vec::new(), order: Order::Within(scope) }
     }
 
     /// An answer without leases.
@@ -524,7 +644,9 @@ fn attributes_of(
 ) -> Result<Vec<Attributes>, Error> {
     let mut inodes = match value {
         Value::Inode(ino) => vec![*ino],
-        Value::Entries(entries) => entries.iter().map(|entry| entry.ino).collect(),
+        Value::Entries(entries) | Value::FirstEntries { entries, .. } => {
+            entries.iter().map(|entry| entry.ino).collect()
+        }
         _ => Vec::new(),
     };
     for subject in changed {

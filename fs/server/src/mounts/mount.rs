@@ -1,8 +1,9 @@
 //! One mount: its connection, the requests that wait, and the answers that are held back.
 //!
-//! Answers leave in the order of their requests. So no answer tells of a change whose own answer
-//! is still held back.
+//! Answers leave in the order of their requests, until one has waited long. Then their [`Order`]
+//! says which may overtake it.
 
+use super::answer_order::{EarlierAnswers, Order};
 use crate::storage::BatchNumber;
 use futures_util::future::LocalBoxFuture;
 use spline_files::codec::Codec;
@@ -76,6 +77,7 @@ pub(crate) struct WaitForSpace {
 pub(crate) struct Conditions {
     pub(crate) batch: BatchNumber,
     pub(crate) invalidations: Vec<u64>,
+    pub(crate) order: Order,
 }
 
 pub(crate) enum Outgoing {
@@ -111,6 +113,9 @@ pub(crate) struct Mount {
     pub(crate) waiting_locks: u32,
     /// The files whose next unlock it is told of.
     pub(super) refused_locks: BTreeSet<Ino>,
+    /// A change has waited in vain for this pass of the cleaner to lower a quota. Until its end, no
+    /// further one does.
+    pub(crate) slow_pass: u64,
     pub(crate) queue: VecDeque<Queued>,
     held: VecDeque<Held>,
     connection: Option<Connection>,
@@ -177,7 +182,8 @@ impl Mount {
             return self.send(&message);
         }
         let outgoing = Some(Outgoing::Message(message));
-        self.hold(Held { conditions: Conditions::default(), outgoing, permit: None });
+        let conditions = Conditions { order: Order::Behind, ..Conditions::default() };
+        self.hold(Held { conditions, outgoing, permit: None });
     }
 
     /// An invalidation overtakes the answers that are held back, so these lose their leases.
@@ -194,23 +200,51 @@ impl Mount {
         self.held.push_back(held);
     }
 
-    /// Sends answers until one must still wait.
-    pub(super) fn release(&mut self, are_met: impl Fn(&Conditions) -> bool) {
-        while let Some(held) = self.held.pop_front_if(|held| are_met(&held.conditions)) {
-            match (held.outgoing, &self.connection) {
-                (Some(Outgoing::Message(message)), _) => self.send(&message),
-                (Some(Outgoing::Deferred(answer)), Some(connection)) => {
-                    let connection = connection.clone();
-                    tokio::task::spawn_local(async move {
-                        match answer.await {
-                            Some(answer) => connection.send(&answer),
-                            None => connection.close(),
-                        }
-                        drop(held.permit);
-                    });
-                }
-                _ => {}
+    /// Sends the answers that are due. Returns how many of them have overtaken others.
+    pub(super) fn release(
+        &mut self,
+        durable: BatchNumber,
+        now: Moment,
+        is_pending: impl Fn(u64) -> bool,
+    ) -> u64 {
+        let is_due = |held: &Held| {
+            let Conditions { batch, invalidations, .. } = &held.conditions;
+            *batch <= durable && !invalidations.iter().any(|id| is_pending(*id))
+        };
+        while let Some(held) = self.held.pop_front_if(|held| is_due(held)) {
+            self.deliver(held);
+        }
+        if !self.held.front().is_some_and(|first| first.conditions.order.has_waited_long(now)) {
+            return 0;
+        }
+
+        let (mut earlier, mut overtakes) = (EarlierAnswers::default(), 0);
+        for held in std::mem::take(&mut self.held) {
+            if is_due(&held) && earlier.may_be_overtaken_by(&held.conditions.order, durable) {
+                self.deliver(held);
+                overtakes += 1;
+            } else {
+                earlier.add(&held.conditions.order);
+                self.held.push_back(held);
             }
+        }
+        overtakes
+    }
+
+    fn deliver(&self, Held { outgoing, permit, .. }: Held) {
+        match (outgoing, &self.connection) {
+            (Some(Outgoing::Message(message)), _) => self.send(&message),
+            (Some(Outgoing::Deferred(answer)), Some(connection)) => {
+                let connection = connection.clone();
+                tokio::task::spawn_local(async move {
+                    match answer.await {
+                        Some(answer) => connection.send(&answer),
+                        None => connection.close(),
+                    }
+                    drop(permit);
+                });
+            }
+            _ => {}
         }
     }
 

@@ -9,7 +9,7 @@ use spline_files::{Map, Receipt, Span};
 use spline_tree::Piece;
 use spline_types::space::SpacePriority;
 use spline_types::{
-    ByteRange, Epoch, Era, Fault, Invalid, LogPosition, ReplicaId, Replication, Unavailable,
+    ByteRange, Epoch, Era, Fault, Invalid, Level, LogPosition, ReplicaId, Replication, Unavailable,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,6 +55,10 @@ impl VolumeIo {
 
     pub(super) fn room(&self) -> Option<Room> {
         self.volume.room()
+    }
+
+    pub(crate) fn level(&self) -> Level {
+        self.volume.level()
     }
 
     /// Counts the writes that a full pool or tenant has refused, and that went to its reserve.

@@ -8,7 +8,7 @@ use spline_files::Span;
 use spline_fileserver::{Lender, Room, Volume};
 use spline_types::lock::Mutex;
 use spline_types::space::SpacePriority;
-use spline_types::{ByteRange, Epoch, Era, Fault, Replication};
+use spline_types::{ByteRange, Epoch, Era, Fault, Level, Replication};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -30,6 +30,8 @@ pub(crate) struct MemoryVolume {
     /// It lends this epoch, unless that is 0.
     pub(crate) epoch: Mutex<u64>,
     pub(crate) banned: Mutex<Vec<u32>>,
+    /// The cluster's, unless that has the newest.
+    pub(crate) older_level: Mutex<Option<Level>>,
     /// If there is a list, it gets a copy in the middle and at the end of each write.
     pub(crate) crashes: Mutex<Option<Vec<Arc<Self>>>>,
 }
@@ -115,6 +117,10 @@ impl Volume for MemoryVolume {
 
     fn room(&self) -> Option<Room> {
         self.pool.lock().room()
+    }
+
+    fn level(&self) -> Level {
+        self.older_level.lock().unwrap_or_else(Level::newest)
     }
 
     fn lender(&self) -> Option<&dyn Lender> {

@@ -2,13 +2,9 @@
 
 use crate::rig::*;
 use spline_files::limits::MOUNT_REQUESTS_MAX;
-use spline_files::{ChangeNumber, Errno, Hello, Ino, Query, ToMount, ToServer, Value};
+use spline_files::{ChangeNumber, Errno, Ino, Query, ToMount, ToServer, Value};
 
 const SIZE: u64 = 1 << 30;
-
-fn returning(id: u64, answered: ChangeNumber) -> Hello {
-    Hello { is_new: false, origin: Some(ORIGIN), answered, ..hello(id) }
-}
 
 #[tokio::test]
 async fn an_early_answer_is_replayed_with_its_result_before_others_are_served() {

@@ -101,10 +101,14 @@ impl Peer {
         let _ = self.sender.try_send(Frame::of_file(message.to_parts()));
     }
 
+    pub(crate) async fn next_of_any_kind(&mut self) -> Option<ToMount> {
+        Some(ToMount::from_bytes(self.receiver.next().await.ok()??.into_payload()).unwrap())
+    }
+
     /// Confirms invalidations meanwhile, and has no orphan open.
     pub(crate) async fn next(&mut self) -> Option<ToMount> {
         loop {
-            match ToMount::from_bytes(self.receiver.next().await.ok()??.into_payload()).unwrap() {
+            match self.next_of_any_kind().await? {
                 ToMount::Heartbeat | ToMount::Durable(_) => {}
                 ToMount::Invalidate { id, .. } => self.send(&ToServer::Invalidated { id }),
                 ToMount::Orphans { round, .. } => {
@@ -142,11 +146,25 @@ impl Peer {
     }
 
     pub(crate) async fn create(&mut self, name: &str) -> Ino {
-        let Value::Inode(ino) = self.change(create(name)).await.unwrap() else {
-            panic!("no inode")
-        };
+        self.make(create(name)).await
+    }
+
+    pub(crate) async fn make(&mut self, change: Change) -> Ino {
+        let Value::Inode(ino) = self.change(change).await.unwrap() else { panic!("no inode") };
         ino
     }
+
+    /// For an operator.
+    pub(crate) async fn limit(&mut self, path: &str, bytes: u64) -> Result<QuotaInfo, Errno> {
+        let change = QuotaChange { bytes_max: Some(bytes), files_max: None };
+        self.send(&ToServer::SetQuota { path: path.parse().unwrap(), change });
+        let Some(ToMount::QuotaSet(result)) = self.next().await else { panic!("no answer") };
+        result
+    }
+}
+
+pub(crate) fn returning(id: u64, answered: ChangeNumber) -> Hello {
+    Hello { is_new: false, origin: Some(ORIGIN), answered, ..hello(id) }
 }
 
 pub(crate) fn hello(id: u64) -> Hello {
@@ -158,7 +176,11 @@ pub(crate) fn link(name: &str) -> Link {
 }
 
 pub(crate) fn create(name: &str) -> Change {
-    let (link, mode) = (link(name), Mode::new(FileType::Regular, 0o644));
+    create_in(Ino::ROOT, name, FileType::Regular)
+}
+
+pub(crate) fn create_in(directory: Ino, name: &str, file_type: FileType) -> Change {
+    let (link, mode) = (Link { directory, ..link(name) }, Mode::new(file_type, 0o644));
     let (umask, user, device, target) = Default::default();
     Change::Create(Create { link, mode, umask, user, device, target, if_exists: IfExists::Fail })
 }

@@ -1,0 +1,112 @@
+//! Lets mounts take turns at a name that they race to create. Pure.
+//!
+//! For an open with `O_CREAT`, Linux looks the name up, and creates it if it is missing. If another
+//! mount makes it in between, the create may get `Stale`, and Linux tries again, but only once. So
+//! for a while after such a race, a mount that finds the name missing has it to itself.
+
+use spline_files::{Link, MountId};
+use spline_process::clock::Moment;
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// How long a name is contended after a race.
+const CONTENTION: Duration = Duration::from_secs(5);
+/// Longest wait for the create that follows a lookup. After a `stat` none comes.
+const TURN: Duration = Duration::from_secs(1);
+const NAMES_MAX: usize = 4096;
+
+#[derive(Clone, Copy)]
+struct Turn {
+    mount: MountId,
+    until: Moment,
+}
+
+struct Contention {
+    until: Moment,
+    turn: Option<Turn>,
+    /// The first mount that has had to wait for this turn.
+    next: Option<MountId>,
+}
+
+impl Contention {
+    fn end_turn(&mut self, now: Moment) {
+        self.turn = self.next.take().map(|mount| Turn { mount, until: now + TURN });
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ContendedNames(HashMap<Link, Contention>);
+
+impl ContendedNames {
+    pub(crate) fn note_race(&mut self, link: &Link, now: Moment) {
+        let until = now + CONTENTION;
+        if let Some(name) = self.0.get_mut(link) {
+            name.until = until;
+        } else if self.0.len() < NAMES_MAX {
+            self.0.insert(link.clone(), Contention { until, turn: None, next: None });
+        }
+    }
+
+    pub(crate) fn contains(&self, link: &Link) -> bool {
+        self.0.contains_key(link)
+    }
+
+    /// Whether a mount must wait before it looks a name up, or makes it.
+    pub(crate) fn must_wait(&mut self, link: &Link, mount: MountId, now: Moment) -> bool {
+        let Some(name) = self.0.get_mut(link) else { return false };
+        if name.turn.is_some_and(|turn| turn.until <= now) {
+            name.end_turn(now);
+        }
+
+        let waits = name.turn.is_some_and(|turn| turn.mount != mount);
+        if waits {
+            name.next = name.next.or(Some(mount));
+        }
+        waits
+    }
+
+    /// After a lookup that has found nothing. A turn for which another mount waits is not renewed.
+    pub(crate) fn begin_turn(&mut self, link: &Link, mount: MountId, now: Moment) {
+        if let Some(name) = self.0.get_mut(link).filter(|name| name.next.is_none()) {
+            name.turn = Some(Turn { mount, until: now + TURN });
+        }
+    }
+
+    /// After any other lookup, and after an attempt to make the name.
+    pub(crate) fn end_turn(&mut self, link: &Link, now: Moment) {
+        if let Some(name) = self.0.get_mut(link) {
+            name.end_turn(now);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Moment) {
+        self.0.retain(|_, name| name.until > now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_files::{Ino, Name};
+
+    const POLLER: MountId = MountId(1);
+    const CREATOR: MountId = MountId(2);
+
+    #[test]
+    fn a_mount_that_polls_a_name_delays_another_for_one_turn() {
+        let (mut names, start) = (ContendedNames::default(), Moment::now());
+        let link = Link { directory: Ino::ROOT, name: Name::new("a".into()).expect("a name") };
+        names.begin_turn(&link, POLLER, start);
+        assert!(!names.must_wait(&link, CREATOR, start));
+
+        names.note_race(&link, start);
+        names.begin_turn(&link, POLLER, start);
+        assert!(names.must_wait(&link, CREATOR, start));
+        names.begin_turn(&link, POLLER, start + TURN / 2);
+
+        let later = start + TURN;
+        assert!(names.must_wait(&link, POLLER, later) && !names.must_wait(&link, CREATOR, later));
+        names.expire(start + CONTENTION);
+        assert!(!names.contains(&link));
+    }
+}
