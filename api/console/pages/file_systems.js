@@ -46,7 +46,7 @@ const tierRows = ({ store, mode, after_seconds, foreign, usage, obstacle }) => [
 const ofLimit = (value, limit, format) => `${format(value)}${limit === null ? "" : ` of ${format(limit)}`}`;
 
 const QUOTA_COLUMNS = [
-  ["Directory", (quota) => html`<code>${quota.path}</code>${quota.moved && html` <${Badge} tone="info">renamed since<//>`}`],
+  ["Directory", (quota) => html`<code>${quota.path}</code>${quota.moved && html` <${Badge} tone="info">renamed since<//>`}${quota.counting && html` <${Badge} tone="info">being counted<//>`}`],
   ["Space", (quota) => ofLimit(quota.bytes, quota.bytes_max, bytes), "number"],
   ["Files", (quota) => ofLimit(quota.files, quota.files_max, count), "number"],
 ];

@@ -60,8 +60,8 @@ pub(crate) enum FsCommand {
                             spline fs mount shared@monday /mnt/monday\n\n\
                             In /etc/fstab:\n  shared /mnt/shared spline _netdev 0 0")]
     Mount(mount::MountFlags),
-    /// Limit the bytes and files below a directory, or show such limits. A directory must be empty
-    /// for its first limit. A limit that is not named stays as it is
+    /// Limit the bytes and files below a directory, or show such limits. Waits until its files are
+    /// counted. A limit that is not named stays as it is, and without any limit the quota ends
     #[command(after_help = "Examples:\n  \
                             spline fs quota shared /home/alice --size 10G --files 100000\n  \
                             spline fs quota shared /home/alice --files none\n  \

@@ -87,7 +87,9 @@ plain_message!(DirectoryQuota {
     bytes_max: Option<u64>,
     files_max: Option<u64>,
     bytes: u64,
-    files: u64
+    files: u64,
+    counting: bool,
+    waits_for_space: bool
 });
 
 plain_message! {
@@ -173,7 +175,19 @@ impl MdsClient {
         }
     }
 
-    /// Changes the limits of a directory. Its first quota needs it empty.
+    /// The quota of the directory with this inode number, if it has one.
+    pub async fn directory_quota(
+        &self,
+        name: &VolumeName,
+        inode: u64,
+    ) -> Result<Option<DirectoryQuota>> {
+        let after = inode.saturating_sub(1);
+        let request = pb::ListDirectoryQuotasRequest { name: name.to_string(), after };
+        let page = self.look(pb::file_systems::ListQuotas, request).await?.quotas;
+        Ok(page.into_iter().find(|quota| quota.inode == inode).map(Into::into))
+    }
+
+    /// Changes the limits of a directory. Does not wait until its files are counted.
     pub async fn set_directory_quota(
         &self,
         name: &VolumeName,

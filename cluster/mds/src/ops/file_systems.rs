@@ -20,7 +20,7 @@ use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::record::tiers::Tier;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::token;
-use spline_types::{AssignmentId, Epoch, Era, VolumeId, VolumeName};
+use spline_types::{AssignmentId, Epoch, Era, Level, VolumeId, VolumeName};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -42,6 +42,7 @@ pub(crate) struct Order {
     pub size: u64,
     pub tier: Option<Tier>,
     pub must_close_soon: bool,
+    pub level: Level,
     /// `None` if it is not known.
     pub room: Option<OrderedRoom>,
 }
@@ -202,6 +203,7 @@ fn orders(context: &Context, state: &MetaState, server: &str) -> Result<Orders, 
             size: row.size,
             tier: row.tier().cloned(),
             must_close_soon: placements.must_close_soon(volume, now),
+            level: state.level(),
             room: None,
         })
     };

@@ -317,6 +317,7 @@ fn order(order: &Order) -> pb::FileSystemOrder {
         size_bytes: order.size,
         tier: order.tier.as_ref().map(tiers::tier),
         close_soon: order.must_close_soon,
+        level: order.level.get(),
         room_bytes: order.room.map(|room| room.guests),
         background_room_bytes: order.room.map_or(0, |room| room.background),
     }

@@ -41,6 +41,7 @@ impl Cluster {
                 .peek(|state| are_gone(state, &self.context.leases(), next, now))?;
         }
         self.context.meta_log.propose(Command::RaiseLevel { level: next, force }).await?;
+        self.context.file_server_news.notify_waiters();
         tracing::info!(
             level = %next, "the cluster's level is raised, older builds are refused from now on"
         );

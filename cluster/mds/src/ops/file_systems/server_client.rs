@@ -5,10 +5,11 @@ use super::{SnapshotTarget, Target, locate, locate_snapshot};
 use crate::ops::context::Context;
 use spline_fileclient::{Admin, AdminError};
 use spline_files::{
-    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, TierUsage, Walk, WalkError, WalkStep,
+    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, QuotaState, QuotaStatus, TierUsage,
+    Walk, WalkError, WalkStep,
 };
 use spline_metadata::refusal::{Refusal, RefusalKind};
-use spline_types::{Era, VolumeName};
+use spline_types::{Era, Level, VolumeName};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -104,11 +105,27 @@ pub(crate) async fn quotas(
     context: &Context,
     name: &VolumeName,
     after: Ino,
-) -> Result<Vec<QuotaInfo>, Refusal> {
-    in_time(name, async { connect(context, name).await?.quotas(after).await.map_err(failed) }).await
+) -> Result<Vec<QuotaStatus>, Refusal> {
+    let list = async {
+        let mut server = connect(context, name).await?;
+        if may_count_quotas(context) {
+            return server.quota_statuses(after).await.map_err(failed);
+        }
+        Ok(server.quotas(after).await.map_err(failed)?.into_iter().map(in_force).collect())
+    };
+    in_time(name, list).await
 }
 
-/// Changes the limits of a directory.
+/// Below that level, a file server may not know the question.
+fn may_count_quotas(context: &Context) -> bool {
+    context.meta_log.peek(|state| state.level()) >= Level::QUOTA_COUNTING
+}
+
+fn in_force(info: QuotaInfo) -> QuotaStatus {
+    QuotaStatus { info, state: QuotaState::InForce }
+}
+
+/// Changes the limits of a directory. Its server may go on counting its files.
 ///
 /// # Errors
 /// As [`inspect`], or why the directory can have no quota.
@@ -117,8 +134,19 @@ pub(crate) async fn set_quota(
     name: &VolumeName,
     path: &DirectoryPath,
     change: QuotaChange,
-) -> Result<QuotaInfo, Refusal> {
-    let set = async { connect(context, name).await?.set_quota(path, change).await.map_err(failed) };
+) -> Result<QuotaStatus, Refusal> {
+    let set = async {
+        let mut server = connect(context, name).await?;
+        let info = match server.set_quota(path, change).await.map_err(failed)? {
+            Ok(info) if may_count_quotas(context) => info,
+            result => return Ok(result.map(in_force)),
+        };
+
+        let before = Ino(info.directory.0.saturating_sub(1));
+        let next = server.quota_statuses(before).await.map_err(failed)?.into_iter().next();
+        let own = next.filter(|it| it.info.directory == info.directory);
+        Ok::<_, Refusal>(Ok(own.unwrap_or_else(|| in_force(info))))
+    };
     in_time(name, set).await?.map_err(|errno| {
         let (kind, why) = match errno {
             Errno::NotFound => (RefusalKind::NotFound, "no such directory; create it in a mount"),
@@ -128,8 +156,8 @@ pub(crate) async fn set_quota(
             ),
             Errno::NotEmpty => (
                 RefusalKind::Precondition,
-                "a first quota needs an empty directory; set it on a new one, and move the files \
-                 there",
+                "below level 7, a first quota needs an empty directory; run spline cluster \
+                 upgrade, or set the quota on a new directory and move the files there",
             ),
             Errno::CrossesQuota => (
                 RefusalKind::Precondition,

@@ -1,7 +1,9 @@
 //! What only a file server knows, as messages of the service `FileSystems`.
 
 use crate::ops::file_systems::server_client::Inspection;
-use spline_files::{Info, LockFamily, LockInfo, LockType, MountId, MountInfo, QuotaInfo};
+use spline_files::{
+    Info, LockFamily, LockInfo, LockType, MountId, MountInfo, QuotaInfo, QuotaState, QuotaStatus,
+};
 use spline_rpc::mds as pb;
 
 /// The last byte of a lock that has no end.
@@ -55,7 +57,8 @@ fn hex(id: MountId) -> String {
     format!("{:016x}", id.0)
 }
 
-pub(super) fn quota(QuotaInfo { directory, quota, has_moved }: QuotaInfo) -> pb::DirectoryQuota {
+pub(super) fn quota(QuotaStatus { info, state }: QuotaStatus) -> pb::DirectoryQuota {
+    let QuotaInfo { directory, quota, has_moved } = info;
     pb::DirectoryQuota {
         path: quota.path.to_string(),
         inode: directory.0,
@@ -64,5 +67,7 @@ pub(super) fn quota(QuotaInfo { directory, quota, has_moved }: QuotaInfo) -> pb:
         files_max: quota.files_max,
         bytes: quota.bytes,
         files: quota.files,
+        counting: state != QuotaState::InForce,
+        waits_for_space: state == QuotaState::WaitsForSpace,
     }
 }
