@@ -67,7 +67,11 @@ impl PrivateFiles {
             return program.change(Change::Link { ino, link }).await;
         }
 
-        let ino = program.create(&link).await?.ino;
+        let linked = if chance(0.2) { program.link_unnamed(&link).await? } else { None };
+        let ino = match linked {
+            Some(ino) => ino,
+            None => program.create(&link).await?.ino,
+        };
         self.names.insert(name, ino);
         if self.contents.insert(ino, Vec::new()).is_some() {
             trace::violation("tree_is_whole", format!("{ino:?} is used again"));

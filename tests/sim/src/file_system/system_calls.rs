@@ -166,6 +166,21 @@ impl Program {
         self.ensure_registered().map(|()| file)
     }
 
+    /// `O_TMPFILE` and `linkat`. `None` while the file server has heard of no level 7.
+    pub(super) async fn link_unnamed(&self, link: &Link) -> Result<Option<Ino>, Errno> {
+        let Create { mode, umask, user, .. } = creation(link, FileType::Regular);
+        let change = Change::CreateUnnamed { directory: link.directory, mode, umask, user };
+        let handle = HandleId(self.mount.fuse.borrow().next_id());
+        let file = match self.ask_client(Call::Change { handle: None, change }).await {
+            Err(Errno::Unsupported) => return Ok(None),
+            reply => File { program: self, handle, ino: inode_of(reply?) },
+        };
+
+        self.change(Change::Link { ino: file.ino, link: link.clone() }).await?;
+        coverage::add("call.link_unnamed", 1);
+        Ok(Some(file.ino))
+    }
+
     pub(super) async fn open(&self, ino: Ino) -> Result<File<'_>, Errno> {
         let handle = HandleId(self.mount.fuse.borrow().next_id());
         self.ask_client(Call::Open(ino)).await?;

@@ -178,6 +178,11 @@ impl Workload {
         link(Ino::ROOT, format!("directory{}", self.directories.get()))
     }
 
+    /// The path of a directory that no rename or link enters or leaves. It may not exist.
+    pub(crate) fn any_directory(&self) -> String {
+        format!("/directory{}", draw(0..=self.directories.get()))
+    }
+
     async fn use_private_files(&self, program: &Program) -> Result<(), Errno> {
         let own = self.private_files.borrow().iter().position(|it| program.is_of(&it.owner));
         let mut files = match own {

@@ -1,5 +1,5 @@
-//! The operator of a run with a file system: mounts it, evicts mounts and cuts snapshots, and at
-//! the end checks the file system and its snapshots.
+//! The operator of a run with a file system: mounts it, evicts mounts, sets quotas and cuts
+//! snapshots, and at the end checks the file system and its snapshots.
 
 use super::calls::Calls;
 use super::{Step, tier};
@@ -15,6 +15,7 @@ use spline_admin::tiers::WalkAction;
 use spline_admin::volumes::{Attributes, VolumeSpec};
 use spline_client::{ClientConfig, ClusterClient};
 use spline_fileclient::{Admin, Locator};
+use spline_files::QuotaChange;
 use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
 use spline_types::{ByteSize, VolumeKind, VolumeName};
 use std::cell::RefCell;
@@ -26,6 +27,8 @@ const SNAPSHOTS_MAX: usize = 2;
 /// Programs must end within this time after the last fault. They may wait 30 s for a dead host's
 /// lock.
 const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
+/// Longest pause between two changes of quotas, and longest wait for one.
+const QUOTA_PAUSE_MAX: Duration = Duration::from_secs(3);
 
 struct Snapshot {
     name: VolumeName,
@@ -127,6 +130,25 @@ impl SharedFiles {
 
     /// Starts programs until the cluster is calm, and waits for their end.
     pub(super) async fn run_programs(&self) {
+        tokio::join!(self.run_bursts(), self.change_quotas());
+    }
+
+    /// Sets quotas that nobody reaches, and removes them. The checker judges their sums.
+    async fn change_quotas(&self) {
+        while self.calls.cluster.calm_since.get().is_none() {
+            let path = self.workload.any_directory().parse().expect("a valid path");
+            let files_max = Some(if chance(0.7) { u64::MAX } else { 0 });
+            let set = async {
+                let mut server = Admin::connect(&self.locator).await.ok()?;
+                server.set_quota(&path, QuotaChange { bytes_max: None, files_max }).await.ok()?.ok()
+            };
+            let has_set = matches!(tokio::time::timeout(QUOTA_PAUSE_MAX, set).await, Ok(Some(_)));
+            coverage::add("file_system.quota", u64::from(has_set));
+            tokio::time::sleep(up_to(QUOTA_PAUSE_MAX)).await;
+        }
+    }
+
+    async fn run_bursts(&self) {
         let Self { calls, workload, .. } = self;
         let cluster = &calls.cluster;
         while cluster.calm_since.get().is_none() {

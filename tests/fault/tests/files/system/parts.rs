@@ -60,3 +60,25 @@ fn a_quota_is_exact_on_all_mounts_and_df_shows_it() -> Result<()> {
     ensure_refused(cluster, &["fs", "quota", "shared", "/bob", "--size", "1M"], "/bob")?;
     fixture.finish()
 }
+
+#[test]
+fn a_directory_with_files_gets_a_quota_and_loses_it() -> Result<()> {
+    let fixture = Fixture::start()?;
+    let dir = fixture.directory("alice")?;
+    dir.shell(
+        "mkdir $A/sub; touch $A/sub/{1..300}
+         dd if=/dev/zero of=$A/sub/data bs=1M count=1 conv=fsync",
+    )?;
+
+    let quota = spline(&fixture.cluster, "fs quota shared /alice --size 1M")?;
+    ensure!(quota["bytes"] == 1 << 20 && quota["files"] == 302, "{quota}");
+    ensure!(quota["counting"] == false, "{quota}");
+    dir.shell(
+        "fails quota dd if=/dev/zero of=$B/sub/300 bs=4K count=1 conv=fsync
+         fails cross-device ln $B/sub/data $B/../link",
+    )?;
+
+    spline(&fixture.cluster, "fs quota shared /alice --size none")?;
+    dir.shell("ln $B/sub/data $B/../link; echo text >$B/sub/300")?;
+    fixture.finish()
+}
