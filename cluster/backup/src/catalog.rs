@@ -20,9 +20,9 @@ pub struct Info {
     pub label: Label,
     /// Bytes in the store of all data that it names.
     pub stored_bytes: u64,
-    /// The most bytes that this data takes in a volume.
+    /// The most bytes that this data takes in a volume, without cold data.
     pub data_bytes: u64,
-    /// The segments that have data, in order.
+    /// The segments of the volume that have data, in order.
     pub segments: Vec<SegmentIndex>,
 }
 
@@ -33,10 +33,10 @@ impl Info {
             era: manifest.era,
             label: manifest.label.clone(),
             stored_bytes: manifest.segments.values().map(|segment| segment.stored_bytes).sum(),
-            data_bytes: (manifest.segments.values())
-                .map(|segment| segment.stored.count() * u64::from(EIGHTH_BYTES))
+            data_bytes: (manifest.volume_segments())
+                .map(|(_, segment)| segment.stored.count() * u64::from(EIGHTH_BYTES))
                 .sum(),
-            segments: manifest.segments.keys().copied().collect(),
+            segments: manifest.volume_segments().map(|(index, _)| *index).collect(),
         }
     }
 }

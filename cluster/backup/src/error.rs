@@ -32,12 +32,25 @@ pub enum Error {
     /// The snapshot could not be read.
     #[error("can not read the snapshot: {0}")]
     Source(Fault),
+    /// The cold data of the snapshot could not be read.
+    #[error("{message}")]
+    Tier {
+        /// It names the tier's store.
+        message: String,
+        /// As [`Error::is_transient`].
+        is_transient: bool,
+    },
 }
 
 impl Error {
     /// Whether the same call may succeed later, without anybody's help.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::Source(Fault::Unavailable(_)))
+        matches!(
+            self,
+            Self::Unavailable(_)
+                | Self::Source(Fault::Unavailable(_))
+                | Self::Tier { is_transient: true, .. }
+        )
     }
 }
 

@@ -1,5 +1,6 @@
 //! The bytes of data, lists and manifests. `docs/reference/backup-format.md` describes them. Pure.
 
+use crate::cold_table;
 use crate::object_keys::{BackupId, Object, Writer};
 use aws_lc_rs::digest;
 use bytes::{Buf, BufMut, Bytes};
@@ -10,6 +11,8 @@ use std::collections::BTreeMap;
 
 /// Versions of lists and manifests. A new way to pack data needs a new one, too.
 const VERSIONS: Versions = Versions::new(&[
+    // Only a manifest with cold data: an older build would take its segments for damage.
+    (3, Level::SPACE),
     // Only the manifest of an encrypted volume: an older build would restore it without its key.
     (2, Level::POOLS),
     (1, Level::SNAPSHOTS),
@@ -142,9 +145,21 @@ pub struct Label {
     /// Set if it is a file system with cold data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierLabel>,
+    /// Set if the backup holds that data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cold_data: Option<ColdLabel>,
 }
 
-/// Where a file system had the cold data that its backup lacks.
+/// What a restore must know about the cold data in a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ColdLabel {
+    /// The folder that the file system's own rows name. Empty if they have no tier.
+    pub folder: String,
+    /// The size of a volume that holds all data.
+    pub needed_bytes: u64,
+}
+
+/// Where a file system had its cold data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TierLabel {
     /// The name of the store in the backup's cluster.
@@ -153,7 +168,7 @@ pub struct TierLabel {
     pub folder: String,
     /// Data was cold after so long.
     pub after_seconds: u64,
-    /// For so long after the snapshot, the folder has all that the backup needs.
+    /// For so long after the snapshot, the folder has all that a backup without cold data needs.
     pub keep_seconds: u64,
 }
 
@@ -163,6 +178,13 @@ pub(crate) struct Manifest {
     pub(crate) era: Era,
     pub(crate) label: Label,
     pub(crate) segments: BTreeMap<SegmentIndex, Segment>,
+}
+
+impl Manifest {
+    /// The segments of the volume, without those of cold data.
+    pub(crate) fn volume_segments(&self) -> impl Iterator<Item = (&SegmentIndex, &Segment)> {
+        self.segments.range(..cold_table::TABLE_SEGMENT)
+    }
 }
 
 /// The checksum covers the key, so an object that is answered in place of another counts as
@@ -237,8 +259,12 @@ pub(crate) fn encode_manifest(key: Object, manifest: &Manifest) -> Bytes {
         body.put_u64_le(segment.stored_bytes);
         body.put_slice(&segment.stored.0);
     }
-    let is_encrypted = manifest.label.wrapped_key.is_some();
-    seal(key, if is_encrypted { Level::POOLS } else { Level::SNAPSHOTS }, &body)
+    let level = match manifest.label {
+        Label { cold_data: Some(_), .. } => Level::SPACE,
+        Label { wrapped_key: Some(_), .. } => Level::POOLS,
+        _ => Level::SNAPSHOTS,
+    };
+    seal(key, level, &body)
 }
 
 pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unreadable> {
@@ -248,15 +274,20 @@ pub(crate) fn decode_manifest(key: Object, bytes: &[u8]) -> Result<Manifest, Unr
             Geometry { size, block_size: BlockSize::from_bytes(body.try_get_u32_le().ok()?)? };
         let era = Era::new(body.try_get_u64_le().ok()?);
         let label_bytes = body.try_get_u32_le().ok()? as usize;
-        let label = serde_json::from_slice(body.split_off(..label_bytes)?).ok()?;
+        let label: Label = serde_json::from_slice(body.split_off(..label_bytes)?).ok()?;
+        let has_cold_data = label.cold_data.is_some();
+        let fits = |index: &SegmentIndex| {
+            index.get() < geometry.segments() || (has_cold_data && cold_table::is_cold(*index))
+        };
+
         let mut segments = BTreeMap::new();
         while !body.is_empty() {
-            let index = body.try_get_u32_le().ok().filter(|index| *index < geometry.segments())?;
+            let index = body.try_get_u32_le().ok().map(SegmentIndex::new).filter(fits)?;
             let writer = take_writer(body)?;
             let stored_bytes =
                 body.try_get_u64_le().ok().filter(|bytes| *bytes < 2 * SEGMENT_BYTES)?;
             let stored = Eighths(take(body)?);
-            segments.insert(SegmentIndex::new(index), Segment { writer, stored_bytes, stored });
+            segments.insert(index, Segment { writer, stored_bytes, stored });
         }
         Some(Manifest { geometry, era, label, segments })
     })

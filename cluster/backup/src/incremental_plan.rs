@@ -1,9 +1,10 @@
 //! Which eighths a backup reads, and which it takes from its base. Pure.
 
+use crate::cold_table::{self, TABLE_SEGMENT, Table};
 use crate::format::{Eighths, Manifest, Segment};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use spline_types::geometry::segment_of;
+use spline_types::geometry::{locate, segment_of};
 use spline_types::limits::{CHUNK_BYTES, EIGHTH_BYTES, SEGMENT_BYTES};
 use spline_types::{ByteRange, ChunkChanges, SegmentIndex};
 use std::collections::BTreeMap;
@@ -42,7 +43,11 @@ pub(crate) fn range_of(size: u64, segment: SegmentIndex, eighth: u16) -> ByteRan
 
 /// The eighths of a chunk that begin below `size`.
 fn below(size: u64, chunk: &ChunkChanges) -> u8 {
-    let bytes = size.saturating_sub(u64::from(chunk.index.get()) * u64::from(CHUNK_BYTES));
+    first_eighths(size.saturating_sub(u64::from(chunk.index.get()) * u64::from(CHUNK_BYTES)))
+}
+
+/// The eighths of a chunk that so many bytes at its start touch.
+fn first_eighths(bytes: u64) -> u8 {
     ((1u16 << bytes.div_ceil(EIGHTH_BYTES.into()).min(8)) - 1) as u8
 }
 
@@ -67,6 +72,31 @@ pub(crate) fn steps(size: u64, changes: &[ChunkChanges], base: Option<&Manifest>
         step.changed.0[position as usize] |= filled & (chunk.changed | !known);
     }
     steps.into_values().filter(|step| step.filled != Eighths::NONE).collect()
+}
+
+/// A step for each segment with objects. `before` is the table of the base.
+pub(crate) fn cold_steps(table: &Table, before: &Table, base: Option<&Manifest>) -> Vec<Step> {
+    let mut steps = BTreeMap::new();
+    for (line, object) in table.objects() {
+        let (chunk, _) = locate(cold_table::start_of(line));
+        let (index, position) = segment_of(chunk);
+        let filled = first_eighths(object.stored_bytes());
+        let base = base.and_then(|base| base.segments.get(&index)).copied();
+        let empty = Step { index, filled: Eighths::NONE, changed: Eighths::NONE, base };
+        let step = steps.entry(index).or_insert(empty);
+        step.filled.0[position as usize] = filled;
+        if before.get(line) != Some(object) {
+            step.changed.0[position as usize] = filled;
+        }
+    }
+    steps.into_values().collect()
+}
+
+/// The step for a table of so many bytes, which each backup writes anew.
+pub(crate) fn table_step(bytes: u64) -> Step {
+    let mut filled = Eighths::NONE;
+    (0..bytes.div_ceil(EIGHTH_BYTES.into())).for_each(|eighth| filled.add(eighth as u16));
+    Step { index: TABLE_SEGMENT, filled, changed: filled, base: None }
 }
 
 /// Unchanged eighths to compare with the base all the same: one in a hundred, but at most 4 and 2 %

@@ -5,13 +5,16 @@
 //! (`backup_restores`). That holds without locks, if any number of calls run at once in any number
 //! of processes, and if each stops anywhere. So dropping a future cancels its call.
 //!
-//! A store may also have a [`TierFolder`] with the cold data of a file system.
+//! A store may also have a [`TierFolder`] with the cold data of a file system. A backup copies the
+//! objects that its snapshot needs, and [`Store::of_backup`] shows them as a tier again.
 //!
 //! Used by the worker and the file server. Must never know: clusters, tasks, or where a [`Source`]
 //! gets its data.
 
 mod archived_objects;
 mod catalog;
+mod cold_reader;
+mod cold_table;
 mod deletion;
 mod error;
 mod family_folder;
@@ -20,6 +23,7 @@ mod incremental_plan;
 mod known_stores;
 mod live_backups;
 mod metrics;
+mod object_folder;
 mod object_keys;
 mod progress;
 mod read_cache;
@@ -39,15 +43,18 @@ mod upload;
 mod verify;
 
 pub use catalog::{Info, ListedBackup};
+pub use cold_table::ColdObject;
 pub use deletion::DeletionReport;
 pub use error::{Error, Result};
-pub use format::{Label, TierLabel};
+pub use format::{ColdLabel, Label, TierLabel};
 pub use known_stores::{KeyTable, StoreSpec, Stores};
 pub use metrics::Metrics;
+pub use object_folder::{ColdFindings, NeededObject, ObjectFolder};
 pub use object_keys::{BackupId, BackupRef, Family};
 pub use progress::Progress;
 pub use read_cache::Cache;
 pub use reader::Reader;
+pub use referenced_objects::DependentBackup;
 pub use store::Store;
 pub use store_location::{Keys, Location};
 pub use store_marker::Marker;
@@ -55,5 +62,5 @@ pub use store_probe::ProbeReport;
 pub use sweep::SweepReport;
 pub use tier_folder::{DeletedTier, Ownership, TierFolder, Urgency};
 pub use tier_format::{FRAME_BYTES, SHARDS, TIER_VERSION, TierObject, TierOwner, TierSecret};
-pub use upload::{Job, Outcome, Source};
+pub use upload::{ColdData, Job, Outcome, Source};
 pub use verify::VerifyReport;

@@ -41,18 +41,27 @@ impl Store {
             return Err(self.no_such(backup.id));
         };
         let manifest = confirmed(&folder, backup.id, key, || folder.manifest(key)).await?;
-        let info = Info::of(&manifest);
-        Ok(Reader(Arc::new(Open { folder, id: backup.id, info, manifest, cache: cache.clone() })))
+        Ok(Reader::new(folder, backup.id, manifest, cache.clone()))
     }
 }
 
 impl Reader {
+    pub(crate) fn new(
+        folder: FamilyFolder,
+        id: BackupId,
+        manifest: Manifest,
+        cache: Cache,
+    ) -> Self {
+        let info = Info::of(&manifest);
+        Self(Arc::new(Open { folder, id, info, manifest, cache }))
+    }
+
     /// What the backup says about itself.
     pub fn info(&self) -> &Info {
         &self.0.info
     }
 
-    /// Reads a range. Past the end there are zeros.
+    /// Reads a range. Past the end there are zeros, and beyond the largest volume the cold data.
     ///
     /// # Errors
     /// [`Error::Damaged`] if it needs a damaged object, [`Error::Invalid`] if it is longer than a
@@ -93,7 +102,7 @@ impl Reader {
     /// The chunks that have data, in order. All of it counts as changed.
     pub fn chunks(&self) -> Vec<ChunkChanges> {
         let chunks =
-            self.0.manifest.segments.iter().flat_map(|(index, segment)| {
+            self.0.manifest.volume_segments().flat_map(|(index, segment)| {
                 (index.get() * SEGMENT_CHUNKS..).zip(segment.stored.0)
             });
         chunks
@@ -183,7 +192,7 @@ async fn confirmed<T, F: Future<Output = Result<T>>>(
 }
 
 /// Splits a range at the borders of eighths.
-fn pieces(range: ByteRange) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn pieces(range: ByteRange) -> impl Iterator<Item = Range<u64>> {
     let mut end = range.offset();
     std::iter::from_fn(move || {
         let start = end;

@@ -2,13 +2,25 @@
 
 use crate::error::is_damaged;
 use crate::family_folder::FamilyFolder;
-use crate::format::Entry;
+use crate::format::{Entry, Label, Manifest};
 use crate::live_backups::FamilyIndex;
 use crate::object_keys::{Key, Object};
 use crate::store::{PARALLEL, each};
 use crate::{BackupId, Error, Result};
 use futures_util::{StreamExt, stream};
+use spline_types::Era;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A backup that lacks its cold data, and so depends on the folder of its tier.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DependentBackup {
+    /// Its id.
+    pub id: BackupId,
+    /// That of its snapshot.
+    pub era: Era,
+    /// It names the tier.
+    pub label: Label,
+}
 
 #[derive(Default)]
 pub(crate) struct Inventory {
@@ -19,6 +31,7 @@ pub(crate) struct Inventory {
     pub(crate) unreadable: BTreeSet<Object>,
     /// Nor is it known of these, which are in an archive class.
     pub(crate) archived: BTreeSet<Object>,
+    pub(crate) dependent: Vec<DependentBackup>,
 }
 
 impl Inventory {
@@ -30,11 +43,15 @@ impl Inventory {
             .map(|key| async move { (key, folder.manifest(key).await) })
             .buffer_unordered(PARALLEL);
         while let Some((key, manifest)) = reads.next().await {
-            let segments =
-                all.note(key, manifest)?.into_iter().flat_map(|manifest| manifest.segments);
-            lists.extend(
-                segments.map(|(index, segment)| (index, Object::List(segment.writer, index))),
-            );
+            let Some(Manifest { era, label, segments, .. }) = all.note(key, manifest)? else {
+                continue;
+            };
+            for (index, segment) in segments {
+                lists.insert((index, Object::List(segment.writer, index)));
+            }
+            if label.tier.is_some() && label.cold_data.is_none() {
+                all.dependent.push(DependentBackup { id: key.writer().id, era, label });
+            }
         }
         let mut reads = stream::iter(lists)
             .map(|(index, key)| async move { (index, key, folder.list(key).await) })

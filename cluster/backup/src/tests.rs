@@ -1,5 +1,6 @@
 mod archives;
 mod backups;
+mod cold_data;
 mod damage;
 mod directories;
 mod formats;

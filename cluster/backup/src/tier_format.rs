@@ -83,6 +83,13 @@ pub(crate) fn stored_range(data: &Range<u64>) -> Range<u64> {
     place(data.start)..place(data.end)
 }
 
+/// The data of the frames that a range of an object's stored bytes touches.
+pub(crate) fn frames_around(stored: &Range<u64>, data_bytes: u64) -> Range<u64> {
+    let [start, end] = [stored.start, stored.end].map(|at| at.saturating_sub(HEADER.len() as u64));
+    let end = end.div_ceil(STORED_FRAME_BYTES) * FRAME_BYTES;
+    start / STORED_FRAME_BYTES * FRAME_BYTES..end.min(data_bytes)
+}
+
 /// The data of an object of this length.
 pub(crate) fn data_bytes(stored: u64) -> u64 {
     let frames = stored.saturating_sub(HEADER.len() as u64);

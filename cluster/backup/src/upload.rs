@@ -3,8 +3,13 @@
 //! It names only objects of its pinned base, and objects of its own id. Sweeps take neither
 //! (`backup_restores`).
 
+mod cold_data;
+
+pub use cold_data::ColdData;
+
 use crate::archived_objects;
 use crate::catalog::count_damage;
+use crate::cold_table;
 use crate::error::if_readable;
 use crate::family_folder::{FamilyFolder, Medium, compute};
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment};
@@ -15,6 +20,7 @@ use crate::referenced_objects::mark_damage;
 use crate::store::{PARALLEL, each};
 use crate::{BackupId, BackupRef, Error, Info, Progress, Result, Store};
 use bytes::Bytes;
+use cold_data::ColdPlan;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
 use spline_types::limits::VOLUME_BACKUPS_MAX;
@@ -33,6 +39,14 @@ pub trait Source: Sync {
     ) -> impl Future<Output = Result<Vec<ChunkChanges>, Fault>> + Send;
     /// Reads at most an eighth.
     fn read(&self, range: ByteRange) -> impl Future<Output = Result<Bytes, Fault>> + Send;
+    /// What it has in a tier, if the backup is to hold that too.
+    fn cold_data(&self) -> Option<&ColdData> {
+        None
+    }
+    /// Waits until so many bytes of cold data may be read.
+    fn pace(&self, _bytes: u64) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 }
 
 /// A backup to make. Its attempts differ only in their number.
@@ -44,7 +58,7 @@ pub struct Job {
     pub attempt: u32,
     /// The snapshot's era.
     pub era: Era,
-    /// What it is to tell people. Its `own_bytes` are counted anew.
+    /// What it is to tell people. Its `own_bytes` and `cold_data` are set anew.
     pub label: Label,
     /// Build on no other backup.
     pub full: bool,
@@ -102,6 +116,7 @@ impl Store {
             shunned,
             shunned_segments,
             suspects,
+            cold_plan: ColdPlan::default(),
             writer,
             job,
             source,
@@ -142,6 +157,7 @@ struct Upload<'a, S> {
     shunned_segments: BTreeSet<SegmentIndex>,
     /// Lists of the base that it has found damaged.
     suspects: Mutex<BTreeSet<Object>>,
+    cold_plan: ColdPlan,
     writer: Writer,
     job: &'a Job,
     source: &'a S,
@@ -196,13 +212,20 @@ impl<S: Source> Upload<'_, S> {
         if mismatch {
             steps = incremental_plan::steps(geometry.size, &changes, None);
         }
+        let cold_base = base_id.zip(base.as_ref()).filter(|_| !mismatch);
+        steps.extend(self.plan_cold_data(cold_base).await?);
         self.progress
             .add_total(steps.iter().map(|step| self.bytes_of(step.index, step.changed)).sum());
-        let earlier = self.earlier_lists().await?;
-        let written =
+
+        let mut earlier = self.earlier_lists().await?;
+        let table = self.send_table(&mut earlier).await?;
+        let mut written =
             each(steps, |step| self.segment(step, earlier.get(&step.index).copied())).await?;
+        written.push(table);
+
         let own_bytes = written.iter().flatten().map(|(_, _, own_bytes)| own_bytes).sum();
-        let label = Label { own_bytes, ..job.label.clone() };
+        let cold_data = self.source.cold_data().map(|cold_data| cold_data.label.clone());
+        let label = Label { own_bytes, cold_data, ..job.label.clone() };
         let segments =
             written.into_iter().flatten().map(|(index, segment, _)| (index, segment)).collect();
         let manifest = Manifest { geometry, era: job.era, label, segments };
@@ -399,7 +422,11 @@ impl<S: Source> Upload<'_, S> {
     /// The trimmed content of an eighth of the snapshot.
     async fn read(&self, index: SegmentIndex, eighth: u16) -> Result<Bytes> {
         let range = self.range_of(index, eighth);
-        let data = self.source.read(range).await.map_err(Error::Source)?;
+        let data = if cold_table::is_cold(index) {
+            Box::pin(self.read_cold(range)).await?
+        } else {
+            self.source.read(range).await.map_err(Error::Source)?
+        };
         if data.len() as u64 != range.length() {
             return Err(Error::Invalid(format!(
                 "a read of the snapshot has the wrong length: range={range:?} bytes={}",
@@ -423,7 +450,12 @@ impl<S: Source> Upload<'_, S> {
     }
 
     fn range_of(&self, index: SegmentIndex, eighth: u16) -> ByteRange {
-        incremental_plan::range_of(self.source.geometry().size, index, eighth)
+        let end = if cold_table::is_cold(index) {
+            self.cold_plan.end_at(incremental_plan::range_of(u64::MAX, index, eighth).offset())
+        } else {
+            self.source.geometry().size
+        };
+        incremental_plan::range_of(end, index, eighth)
     }
 
     fn bytes_of(&self, index: SegmentIndex, eighths: Eighths) -> u64 {

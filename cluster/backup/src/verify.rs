@@ -4,7 +4,7 @@ use crate::archived_objects;
 use crate::family_folder::FamilyFolder;
 use crate::live_backups::FamilyIndex;
 use crate::object_keys::{Key, Object};
-use crate::referenced_objects::{Inventory, mark_damage};
+use crate::referenced_objects::{DependentBackup, Inventory, mark_damage};
 use crate::store::each;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;
@@ -27,6 +27,8 @@ pub struct VerifyReport {
     pub archived_objects: u64,
     /// If any are damaged: all damaged backups of the volume.
     pub hurt: Vec<BackupId>,
+    /// Those that also need objects of a tier, which it has not read.
+    pub dependent: Vec<DependentBackup>,
 }
 
 impl Store {
@@ -110,6 +112,7 @@ impl Store {
             damaged_objects: damage.objects.len() as u64,
             unmarked_objects: damage.unwritten.len() as u64,
             archived_objects: archived.len() as u64,
+            dependent: inventory.dependent.clone(),
             ..verified
         })
     }

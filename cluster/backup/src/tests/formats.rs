@@ -1,9 +1,10 @@
 //! Golden keys and bytes. Backups outlive builds: add to these, and never change them.
 
 use super::volume::Volume;
+use crate::cold_table::{self, TABLE_SEGMENT, Table};
 use crate::format::{self, Eighths, Entry, Label, List, Manifest, Segment, Unreadable, sha256};
 use crate::object_keys::{Key, Object, Writer};
-use crate::{BackupId, Source};
+use crate::{BackupId, ColdLabel, ColdObject, Source, TierObject, TierOwner};
 use spline_types::{Era, SegmentIndex};
 
 const WRITER: Writer = Writer { id: BackupId::new(0xab), attempt: 0x1_0000_0002 };
@@ -13,6 +14,8 @@ const MANIFEST: Object = Object::Manifest(WRITER, Era::new(7));
 const LIST_1: &str = "53504c42010000000900ab00000000000000020000000100000004000000ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad552ea5bb71968c79e621626e8a55494d403098f70f5f7be3d7b0a9c2b34c1636";
 const MANIFEST_1: &str = "53504c42010000000000008000000000000200000700000000000000540000007b22766f6c756d655f6e616d65223a22766d31222c22736e617073686f745f6e616d65223a2261222c2263726561746564223a352c227363686564756c6564223a747275652c226f776e5f6279746573223a347d01000000ab000000000000000200000001000000040000000000000000020000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000252baac06057a8000a427208dbc076ccd07a1088bd50ac451a8ce9c6df934b5e";
 const MANIFEST_2: &str = "53504c42020000000000008000000000000200000700000000000000660000007b22766f6c756d655f6e616d65223a22766d31222c22736e617073686f745f6e616d65223a2261222c2263726561746564223a352c227363686564756c6564223a747275652c226f776e5f6279746573223a342c22777261707065645f6b6579223a226b227d01000000ab00000000000000020000000100000004000000000000000002000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000058a8c5d0997a2f36c3faf44731805ef698a8200316e36a7e8914418b20c0b2df";
+const MANIFEST_3: &str = "53504c42030000000000008000000000000200000700000000000000870000007b22766f6c756d655f6e616d65223a22766d31222c22736e617073686f745f6e616d65223a2261222c2263726561746564223a352c227363686564756c6564223a747275652c226f776e5f6279746573223a342c22636f6c645f64617461223a7b22666f6c646572223a22632f746965722d31222c226e65656465645f6279746573223a367d7d01000000ab00000000000000020000000100000004000000000000000002000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000100ab0000000000000002000000010000000400000000000000000200000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000004a5ef593d3c124f7432d7110dc247bbaacf4417441d30d3363410cb286677bb2";
+const TABLE: &str = "02000000000000000000000000000000000000000000000000000000000000000000000000000000ab00000000000000020000000000000003000000000000000100000005000000";
 
 fn bytes(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
@@ -92,6 +95,32 @@ fn the_label_of_a_file_system_is_golden() {
     ));
     let encoded = format::encode_manifest(MANIFEST, &manifest);
     assert_eq!(format::decode_manifest(MANIFEST, &encoded), Ok(manifest));
+}
+
+#[test]
+fn version_3_has_cold_data_beyond_the_largest_volume() {
+    let mut manifest = format::decode_manifest(MANIFEST, &bytes(MANIFEST_1)).unwrap();
+    let segment = manifest.segments[&SEGMENT];
+    manifest.segments.insert(TABLE_SEGMENT, segment);
+    let unlabelled = format::encode_manifest(MANIFEST, &manifest);
+    assert_eq!(format::decode_manifest(MANIFEST, &unlabelled), Err(Unreadable::Damaged));
+
+    manifest.label.cold_data = Some(ColdLabel { folder: "c/tier-1".into(), needed_bytes: 6 });
+    assert_eq!(format::encode_manifest(MANIFEST, &manifest), bytes(MANIFEST_3));
+    assert_eq!(format::decode_manifest(MANIFEST, &bytes(MANIFEST_3)), Ok(manifest));
+}
+
+#[test]
+fn the_table_of_cold_data_is_golden() {
+    let object = |id| {
+        ColdObject::new(TierObject { id, owner: TierOwner(2), era: 3, version: 1 }, 5).unwrap()
+    };
+    let table = Table::default().next([object(1), object(0xab)].into());
+    let table = table.next([object(0xab)].into());
+    assert_eq!(table.encode(), bytes(TABLE));
+    assert_eq!(Table::decode(&bytes(TABLE)), Some(table));
+    assert_eq!(Table::decode(&bytes(TABLE)[..40]), None);
+    assert_eq!(cold_table::start_of(1), (64 << 40) + (1 << 30) + (16 << 20));
 }
 
 #[test]
