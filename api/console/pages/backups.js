@@ -48,6 +48,7 @@ function state(backup) {
   if (backup.unreadable || backup.damaged_objects) return html`<${Badge} tone="bad">damaged<//>`;
   if (backup.expired) return html`<${Badge} tone="bad">expired<//>`;
   if (backup.deleted || backup.archived) return html`<${Badge} tone="warn">${backup.deleted ? "deleted" : "archived"}<//>`;
+  if (backup.expires_unix_ms) return html`<${Badge} tone="warn">lacks cold data<//>`;
   return backup.scheduled ? html`<${Badge}>scheduled<//>` : null;
 }
 

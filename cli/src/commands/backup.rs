@@ -180,11 +180,7 @@ pub(crate) async fn run(command: VolumeBackupCommand, caller: &Caller) -> anyhow
         VolumeBackupCommand::Restore(args) => restore::run(client, args, output).await,
         VolumeBackupCommand::Rm(args) => remove(client, args, None, output).await,
         VolumeBackupCommand::Unpin { of, pin } => remove(client, of, Some(pin), output).await,
-        VolumeBackupCommand::Verify(Verify { id, store, part, waiting }) => {
-            waiting
-                .conclude(client, client.verify_backups(store, id, part).await?, json!({}), output)
-                .await
-        }
+        VolumeBackupCommand::Verify(args) => verify(client, args, output).await,
         VolumeBackupCommand::Sweep(Sweep { store, all_clusters, waiting }) => {
             waiting
                 .conclude(client, client.sweep_store(store, all_clusters).await?, json!({}), output)
@@ -205,6 +201,31 @@ async fn create(client: &MdsClient, args: Create, output: Output) -> anyhow::Res
         Some(task) => waiting.conclude(client, task, own, output).await,
         None => task::was_done(own, format!("backup {} of {source} exists", begun.id), output),
     }
+}
+
+async fn verify(client: &MdsClient, args: Verify, output: Output) -> anyhow::Result<()> {
+    let Verify { id, store, part, waiting } = args;
+    let task = client.verify_backups(store, id.clone(), part).await?;
+    let store = task.store.clone();
+    waiting.conclude(client, task, json!({}), output).await?;
+    if waiting.no_wait {
+        return Ok(());
+    }
+
+    // The verification stands, whether or not the store answers once more.
+    let (mut backups, _) = client.backups(Some(store), None).await.unwrap_or_default();
+    backups.retain(|it| it.expires_unix_ms > 0 && !it.deleted);
+    backups.retain(|it| id.as_ref().is_none_or(|id| *id == it.id));
+    let expired = backups.iter().filter(|it| it.expired).count();
+    if !backups.is_empty() {
+        output.warn(&format!(
+            "some backups lack their cold data, see `spline backup ls`. Their tiers were read, but \
+             not for those that have expired, and a lost object shows only while the original file \
+             system exists in this cluster: backups={} expired={expired}",
+            backups.len()
+        ));
+    }
+    Ok(())
 }
 
 async fn remove(

@@ -26,7 +26,8 @@ plain_message! { VolumeBackup {
     id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String,
     era: u64, size_bytes: u64, block_size: u32, created_unix_ms: u64, scheduled: bool,
     stored_bytes: u64, own_bytes: u64, deleted: bool, pins: Vec<String>, damaged_objects: u64,
-    unreadable: bool, archived: bool, expired: bool, key: String, kind: String
+    unreadable: bool, archived: bool, expired: bool, key: String, kind: String,
+    has_cold_data: bool, expires_unix_ms: u64
 } }
 
 plain_message! {

@@ -103,7 +103,7 @@ states! {
     /// What a task does.
     TaskKind {
         Flatten = "flatten", Backup = "backup", Sweep = "sweep", DeleteTier = "delete_tier",
-        Verify = "verify",
+        Verify = "verify", CopyTier = "copy_tier",
     }
     /// How far a task is.
     TaskState {
@@ -116,7 +116,7 @@ states! {
         Serving = "serving",
     }
     /// Whether cold data goes to the tier of a file system, or comes back.
-    TierMode { On = "on", Leaving = "leaving", Off = "off" }
+    TierMode { On = "on", Leaving = "leaving", Off = "off", InBackup = "in_backup" }
     /// What a portal does for an NVMe export.
     PortalState { Serving = "serving", Standby = "standby", Waiting = "waiting", Down = "down" }
     /// The part of one side in a mirror.

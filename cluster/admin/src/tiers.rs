@@ -18,15 +18,18 @@ pub struct Tier {
     pub store: String,
     /// Its place there.
     pub folder: String,
-    /// `on`, `leaving` (its data comes back) or `off` (only dead objects are left).
+    /// `on`, `leaving` (its data comes back), `off` (only dead objects are left) or `in_backup`
+    /// (its data stays in the backup from which it was restored).
     #[schema(value_type = String)]
     pub mode: TierMode,
     /// Data is cold after so long.
     pub after_seconds: u64,
-    /// A dead object stays, and a backup is valid, for so long.
+    /// A dead object stays, and a backup without cold data is valid, for so long.
     pub keep_seconds: u64,
     /// The file system is a copy of the one that owns the folder, and only reads there.
     pub foreign: bool,
+    /// It reads the objects in the backup from which it was restored, which lies in that store.
+    pub from_backup: bool,
     /// Missing if the file system has not been open under this leader.
     pub usage: Option<TierUsage>,
     /// What is wrong with its store. Otherwise empty.
@@ -49,7 +52,18 @@ impl Tier {
             tier.settings.unwrap_or_default();
         let pb::TierReport { usage, obstacle, .. } = report.unwrap_or_default();
         let (mode, foreign, usage) = (tier.mode.into(), tier.foreign, usage.map(Into::into));
-        Self { store, folder, mode, after_seconds, keep_seconds, foreign, usage, obstacle }
+        let from_backup = tier.from_backup;
+        Self {
+            store,
+            folder,
+            mode,
+            after_seconds,
+            keep_seconds,
+            foreign,
+            from_backup,
+            usage,
+            obstacle,
+        }
     }
 }
 

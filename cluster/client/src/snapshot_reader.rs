@@ -13,7 +13,7 @@ use crate::mds_types::{MetaError, OpenedSnapshot, WhichSnapshot};
 use crate::span::{Span, SpanAnswer};
 use crate::transport::{Network, Transport};
 use crate::volume::clone_layers::LayerRead;
-use crate::volume::{ChunkView, Session};
+use crate::volume::{ChunkView, Session, answer_of};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
@@ -102,6 +102,26 @@ impl ClusterClient {
         let mut opened = self.network().mds.open_snapshot(which, reader).await?;
         let key = opened.key.take();
         Ok((self.reader_of(opened, reader).await?, key))
+    }
+
+    /// Reads the backup that a layer stands for through the workers, as it is stored. The range
+    /// lies within one chunk, which may be beyond the volume's end. Waits while no worker serves
+    /// it.
+    pub fn read_backup(
+        &self,
+        layer: VolumeId,
+        range: ByteRange,
+    ) -> BoxFuture<'static, Result<Bytes, Fault>> {
+        let session = self.data_path(OnUnavailable::Wait, Vec::new().into());
+        Box::pin(async move {
+            let [(index, range)] = Vec::from_iter(chunk_ranges(range))[..] else {
+                return Err(Fault::Internal);
+            };
+            let chunk = ChunkId { volume: layer, index };
+            let span = Span { copyset: CopysetId::WORKERS, chunk, op: ChunkOp::Read, range };
+            let view = ChunkView::snapshot(Era::FIRST, false);
+            answer_of(&span, session.call(span, view, Vec::new(), None).await?)?.into_data()
+        })
     }
 
     async fn reader(&self, which: WhichSnapshot<'_>) -> Result<SnapshotReader, MetaError> {

@@ -1,7 +1,10 @@
 //! The rules for the tiers of file systems. Must never know which objects a folder has.
 //!
 //! A folder has one owner, which adds and deletes objects. So a file system with cold data is not
-//! cloned, and its backup is restored only when the original is gone.
+//! cloned. A backup that lacks the cold data is restored only when the original is gone; for the
+//! others see [`restored`].
+
+mod restored;
 
 use super::MetaState;
 use super::access::Operation;
@@ -9,6 +12,7 @@ use super::command::tiers::TierCommand;
 use super::command::{Answer, Outcome};
 use super::record::Volume;
 use super::record::snapshots::SnapshotId;
+use super::record::tasks::Location;
 use super::record::tiers::{Tier, TierMode, TierSettings};
 use super::refusal::Refusal;
 use spline_types::{Epoch, Era, VolumeId};
@@ -20,14 +24,27 @@ impl TierMode {
             Self::On => "on",
             Self::Leaving => "leaving",
             Self::Off(_) => "off",
+            Self::InBackup => "in_backup",
         }
     }
 }
 
 impl TierSettings {
-    /// Whether objects may be gone that the backup of a snapshot needs.
+    /// From then on, objects may be gone that a backup without cold data needs.
+    pub const fn expiry_ms(&self, cut_ms: u64) -> u64 {
+        cut_ms.saturating_add(self.keep_seconds.saturating_mul(1000))
+    }
+
+    /// Whether that time has come.
     pub fn has_expired(&self, cut_ms: u64, now_ms: u64) -> bool {
-        now_ms >= cut_ms.saturating_add(self.keep_seconds.saturating_mul(1000))
+        now_ms >= self.expiry_ms(cut_ms)
+    }
+}
+
+impl Location {
+    /// A tier needs all its objects on one.
+    pub(crate) fn has_had_several_disks(&self) -> bool {
+        !self.is_bucket() && !self.former_markers.is_empty()
     }
 }
 
@@ -41,6 +58,7 @@ impl Tier {
             since: Era::FIRST,
             revision: 0,
             former_owners: Vec::new(),
+            restored: None,
         }
     }
 
@@ -93,24 +111,36 @@ impl MetaState {
             volume.require_session(epoch).map(|_| old.clone().filter(|it| it.revision == revision))
         };
 
+        let mut copy = None;
         let new = match command.clone() {
             TierCommand::TurnOn { settings, takes_over } => {
                 self.permit(volume, Operation::Tier)?;
                 Some(self.turned_on(volume, settings, takes_over)?)
             }
+            TierCommand::Copy { settings, now_ms } => {
+                self.permit(volume, Operation::Tier)?;
+                let tier = self.turned_on(volume, settings.clone(), false)?;
+                if tier.mode == TierMode::InBackup
+                    && let Some(work) = self.copy_for(volume, &settings)?
+                {
+                    copy = Some((work, now_ms));
+                }
+                Some(tier)
+            }
             TierCommand::TurnOff => old.clone().map(|tier| match tier.mode {
-                TierMode::On => Tier { mode: TierMode::Leaving, ..tier },
+                TierMode::On | TierMode::InBackup => Tier { mode: TierMode::Leaving, ..tier },
                 _ => tier,
             }),
             TierCommand::Found { epoch, settings, is_on, is_foreign } => {
                 volume.require_session(epoch)?;
                 let is_foreign = is_foreign || self.owner_of_folder(&settings, id).is_some();
                 let mode = if is_on && !is_foreign { TierMode::On } else { TierMode::Leaving };
-                let mut known = old.clone().filter(|it| it.settings.folder == settings.folder);
+                let mut known = old.clone().filter(|it| it.stands_for(&settings.folder));
                 if let Some(Tier { settings: known, .. }) = &mut known {
                     known.keep_seconds = known.keep_seconds.max(settings.keep_seconds);
                 }
-                known.or(Some(Tier::inherited(settings, mode, is_foreign)))
+                let restored = old.as_ref().and_then(|old| old.left_in(volume.lineage.era));
+                known.or(Some(Tier { restored, ..Tier::inherited(settings, mode, is_foreign) }))
             }
             TierCommand::Fetched(epoch, revision) => match at_revision(epoch, revision)? {
                 Some(tier) if tier.mode == TierMode::Leaving => {
@@ -129,6 +159,9 @@ impl MetaState {
         if new != old {
             let revision = old.map_or(0, |old| old.revision) + 1;
             self.put_tier(id, new.map(|tier| Tier { revision, ..tier }));
+        }
+        if let Some((work, now_ms)) = copy {
+            self.add_task(work, now_ms);
         }
         Ok(Answer::Done)
     }
@@ -149,7 +182,7 @@ impl MetaState {
         self.permit(volume, Operation::Configure)?;
         let (name, store) = (&volume.name, self.task_table.store(&new.store)?);
         store.require_writable()?;
-        if !store.is_bucket() && !store.former_markers.is_empty() {
+        if store.has_had_several_disks() {
             return Err(Refusal::precondition(format!(
                 "the store has had several disks, and a tier needs all its objects in one place; \
                  use another store: store={}",
@@ -163,7 +196,8 @@ impl MetaState {
             return Ok(Tier { since, ..Tier::inherited(new, TierMode::On, false) });
         };
         let TierSettings { store, folder, keep_seconds, .. } = old.settings.clone();
-        if store != new.store {
+        let is_in_backup = old.backup_layer().is_some();
+        if store != new.store && !is_in_backup {
             return Err(Refusal::precondition(format!(
                 "the file system has a tier in another store; run spline fs tier {name} --off, and \
                  wait until spline fs info shows no tier: name={name} store={store}"
@@ -174,6 +208,11 @@ impl MetaState {
                 "--keep can not be lowered, because backups rely on it: name={name} \
                  keep={keep_seconds}s"
             )));
+        }
+        if is_in_backup {
+            // Its place changes when the objects are copied.
+            let settings = TierSettings { store, folder, ..new };
+            return Ok(Tier { settings, mode: TierMode::InBackup, ..old.clone() });
         }
         if old.is_foreign {
             self.ensure_may_take_over(volume, &old.settings, takes_over)?;
@@ -208,10 +247,23 @@ impl MetaState {
         let Some(owner) = self.owner_of_folder(settings, VolumeId::default()) else {
             return Ok(());
         };
+        let name = &owner.name;
+        let mut snapshots = self.snapshots.of_volume(owner.id);
+        let remedy = match snapshots.find_map(|(id, _)| self.needs(id).next()) {
+            _ if owner.trashed.is_some() => "is in the trash; take it out, or purge it".to_owned(),
+            _ if !owner.lineage.deleted => format!(
+                "still exists; to get files back, mount one of its snapshots. From level 7 on, \
+                 spline backup create {name} makes a backup that is restored beside it"
+            ),
+            Some(user) => format!(
+                "has a snapshot that is kept for {user}; run spline flatten on each clone, or \
+                 delete it, and delete the snapshots that are left"
+            ),
+            None => "still has snapshots; delete them, or mount one to get files back".to_owned(),
+        };
         Err(Refusal::precondition(format!(
-            "the backup of a tiered file system is restored only in place of the original, which \
-             still exists, is in the trash or has snapshots; to get files back, mount one of its \
-             snapshots: original_id={}",
+            "the backup lacks the cold data, so it is restored only in place of the original, \
+             which {remedy}: original={name} original_id={}",
             owner.id
         )))
     }
@@ -246,14 +298,20 @@ impl MetaState {
         })
     }
 
+    /// The tiers that have their folders in a store.
     pub(super) fn tiers_in(&self, store: &str) -> impl Iterator<Item = (&Volume, &Tier)> {
+        self.tiers_naming(store).filter(|(_, tier)| tier.backup_layer().is_none())
+    }
+
+    /// Also those that read from a backup there.
+    fn tiers_naming(&self, store: &str) -> impl Iterator<Item = (&Volume, &Tier)> {
         let all = self.owners().filter_map(|volume| Some((volume, volume.tier()?)));
         all.filter(move |(_, tier)| tier.settings.store == store)
     }
 
     /// The file systems that need a store, each with the remedy.
     pub(super) fn tier_users(&self, store: &str) -> impl Iterator<Item = String> {
-        let users = self.tiers_in(store).filter(|(volume, tier)| self.needs_tier(volume, tier));
+        let users = self.tiers_naming(store).filter(|(volume, tier)| self.needs_tier(volume, tier));
         users.map(|(Volume { name, trashed, lineage, .. }, tier)| match tier.mode {
             _ if trashed.is_some() => format!("the file system {name} in the trash, purge it"),
             TierMode::On if !lineage.deleted => {
@@ -262,13 +320,17 @@ impl MetaState {
             TierMode::Leaving if !lineage.deleted => {
                 format!("the file system {name}, wait until it has fetched its data")
             }
+            TierMode::InBackup if !lineage.deleted => format!(
+                "the restored file system {name}, run `spline fs tier {name}` with `--off` or \
+                 another `--store`"
+            ),
             _ => format!("snapshots of the file system {name} that have cold data, delete them"),
         })
     }
 
     /// For a store that is removed. Its dead objects stay there, as its backups do.
     pub(super) fn forget_tiers_in(&mut self, store: &str) {
-        let ids = Vec::from_iter(self.tiers_in(store).map(|(volume, _)| volume.id));
+        let ids = Vec::from_iter(self.tiers_naming(store).map(|(volume, _)| volume.id));
         ids.into_iter().for_each(|id| self.put_tier(id, None));
     }
 }

@@ -6,6 +6,7 @@
 //! It also cleans up after them, by questions.
 
 mod attempt;
+mod cold_data;
 mod conversions;
 mod mds_client;
 mod stall_detector;

@@ -15,6 +15,8 @@ pub enum TierMode {
     Leaving,
     /// The metadata server knows that the volume has all data.
     Off,
+    /// It stays in the backup from which the volume was restored.
+    InBackup,
 }
 
 /// The tier that the metadata server wants.
@@ -74,6 +76,11 @@ pub struct SnapshotEras {
 pub trait TierLink: Debug + Send + Sync + 'static {
     /// The last that were heard.
     fn orders(&self) -> TierOrders;
+
+    /// Whether the folder of the order has all objects of this one, as after a restore.
+    fn is_former_folder(&self, _folder: &str) -> bool {
+        false
+    }
 
     /// That of the volume.
     fn history(&self) -> History;

@@ -85,3 +85,54 @@ coded! {
         Failed { reason: String } = 3,
     }
 }
+
+coded! {
+    /// An object that a backup needs.
+    #[derive(Copy)]
+    pub struct NeededObject {
+        pub id: u64,
+        pub owner: u64,
+        pub era: u64,
+        pub version: u32,
+        /// Of its data.
+        pub length: u64,
+        /// Its loss may do no harm, as when the volume has the same data.
+        pub is_dispensable: bool,
+    }
+}
+
+coded! {
+    /// Some of those objects, by their ids. Of level 7.
+    #[derive(Default)]
+    pub struct NeededObjects {
+        /// The folder that the rows name. Empty if they have no tier.
+        pub folder: String,
+        /// As in [`TierUsage`].
+        pub needed_bytes: u64,
+        pub objects: Vec<NeededObject>,
+        /// The id from which to go on; `None` at the end.
+        pub next: Option<u64>,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::Codec;
+    use crate::{ToMount, ToServer};
+
+    #[test]
+    fn the_messages_about_needed_objects_are_golden() {
+        let question = ToServer::NeededObjects { from: 2, era: Some(3) };
+        assert_eq!(format!("{:x}", question.to_bytes()), "1e020103");
+        assert_eq!(ToServer::from_bytes(question.to_bytes()), Ok(question));
+
+        let object =
+            NeededObject { id: 3, owner: 4, era: 5, version: 1, length: 6, is_dispensable: true };
+        let (folder, objects) = ("f".into(), vec![object]);
+        let answer =
+            ToMount::NeededObjects(NeededObjects { folder, needed_bytes: 2, objects, next: None });
+        assert_eq!(format!("{:x}", answer.to_bytes()), "1e0166020103040501060100");
+        assert_eq!(ToMount::from_bytes(answer.to_bytes()), Ok(answer));
+    }
+}

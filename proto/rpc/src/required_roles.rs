@@ -253,6 +253,7 @@ pub const RIGHTS: &[Right] = &[
     right(mds::workers::Finish, Role::Worker, "end a task as a worker"),
     right(mds::workers::Answer, Role::Worker, "speak for a backup store as a worker"),
     right(mds::workers::FindLayer, Role::Worker, "serve a backup as a worker"),
+    right(mds::workers::ListColdObjects, Role::Worker, "back up cold data as a worker"),
     scoped(mds::activity::Top, Role::Reader, "look at the load of volumes and disks").and_tenants(),
     right(mds::activity::ReportVolumes, Role::Gateway, "report load as a gateway").and_tenants(),
     right(mds::activity::ReportWaits, Role::Gateway, "report waits as a gateway").and_tenants(),

@@ -1,7 +1,7 @@
 //! `spline backup ls`
 
 use crate::flags::value;
-use crate::ui::output::{Output, ago, table, unix_ms};
+use crate::ui::output::{Output, ago, rough_duration, table, unix_ms};
 use anyhow::ensure;
 use spline_admin::MdsClient;
 use spline_admin::backups::VolumeBackup;
@@ -94,6 +94,16 @@ fn take_namesakes(all: &mut Vec<VolumeBackup>) -> Vec<VolumeBackup> {
     earlier
 }
 
+/// The note for a backup that depends on its tier.
+fn dependence(backup: &VolumeBackup, now_ms: u64) -> Option<String> {
+    let left_seconds = backup.expires_unix_ms.saturating_sub(now_ms) / 1000;
+    match backup.expires_unix_ms {
+        0 => None,
+        _ if backup.expired => Some("lacks cold data".into()),
+        _ => Some(format!("lacks cold data, expires in {}", rough_duration(left_seconds))),
+    }
+}
+
 fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
     if backups.is_empty() {
         return "no backups".into();
@@ -115,10 +125,12 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
             (it.expired, "EXPIRED"),
             (it.deleted, "deleted"),
             (it.scheduled, "scheduled"),
+            (it.has_cold_data, "with cold data"),
         ];
         let notes =
             notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-        let notes: Vec<_> = notes.chain(it.pins.iter().map(|pin| format!("pin {pin}"))).collect();
+        let pins = it.pins.iter().map(|pin| format!("pin {pin}"));
+        let notes: Vec<_> = notes.chain(dependence(it, now_ms)).chain(pins).collect();
         row.extend([
             it.store.clone(),
             it.cluster.chars().take(CLUSTER_DIGITS).collect(),
@@ -135,6 +147,21 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_list_tells_whether_a_backup_has_its_cold_data_and_when_it_expires() {
+        let plain = VolumeBackup::default();
+        let expiring = VolumeBackup { expires_unix_ms: 3_601_000, ..plain.clone() };
+        for (backup, note) in [
+            (VolumeBackup { has_cold_data: true, ..plain.clone() }, "with cold data"),
+            (VolumeBackup { expired: true, ..expiring.clone() }, "EXPIRED, lacks cold data"),
+            (expiring, "lacks cold data, expires in 60 min"),
+        ] {
+            let shown = list(&[backup], 1000);
+            assert!(shown.trim_end().ends_with(note), "{shown}");
+        }
+        assert!(!list(&[plain], 1000).contains("cold"));
+    }
 
     #[test]
     fn of_two_volumes_with_one_name_the_later_counts_also_within_a_second() {

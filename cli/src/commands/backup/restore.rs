@@ -106,11 +106,12 @@ pub(super) async fn run(
         .restore_backup(id, store.clone(), name, *lazy, *size, &args.attributes.get())
         .await?;
     warn_of_store(&restored, id, output);
+    let waiting = WaitFlags { no_wait: !wait, progress: *progress };
     if let Some(task) = restored.task {
-        let waiting = WaitFlags { no_wait: !wait, progress: *progress };
         task::ensure_succeeded(&waiting.follow(client, client.task(task).await?, output).await?)?;
         restored.volume = client.get(name).await?;
     }
+    crate::commands::fs::follow_restore(client, &restored.volume, waiting, output).await?;
 
     let state = if restored.existed { "exists already" } else { "can be used" };
     let text = match restored.task {

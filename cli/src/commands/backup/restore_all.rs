@@ -76,6 +76,19 @@ pub(super) async fn run(
             Err(error) => entry.fail(&error),
         }
     }
+    let waiting = WaitFlags { no_wait: !args.wait, ..waiting };
+    for entry in entries.iter_mut().filter(|it| it.state == "restored") {
+        let follow = async {
+            let name =
+                crate::flags::value::new_volume(&entry.volume).map_err(anyhow::Error::msg)?;
+            let volume = client.get(&name).await?;
+            crate::commands::fs::follow_restore(client, &volume, waiting, output).await
+        };
+        let followed: anyhow::Result<()> = follow.await;
+        if let Err(error) = followed {
+            entry.fail(&error);
+        }
+    }
     output.print(&entries, |entries| describe(entries, unix_ms()))?;
 
     let count = |state| entries.iter().filter(|it| it.state == state && it.error.is_some()).count();

@@ -1,6 +1,7 @@
 //! `spline fs tier`
 
 use super::server;
+use crate::commands::task::{self, WaitFlags};
 use crate::flags::value;
 use crate::ui::confirmation;
 use crate::ui::output::{Output, counted, pairs};
@@ -9,8 +10,9 @@ use crate::ui::wait;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::file_systems::FileSystem;
-use spline_admin::states::TierMode;
+use spline_admin::states::{TaskKind, TierMode};
 use spline_admin::tiers::{Tier, TierChange};
+use spline_admin::volumes::Volume;
 use spline_types::{ByteSize, VolumeName, duration};
 use std::time::Duration;
 
@@ -20,25 +22,27 @@ pub(crate) struct TierFlags {
     /// The file system
     #[arg(value_parser = value::volume)]
     name: VolumeName,
-    /// The backup store for its cold data [default: the only one]
-    #[arg(long)]
+    /// The backup store for its cold data. A restored file system copies that there from its backup
+    /// [default: the only one]
+    #[arg(long, group = "transfer")]
     store: Option<String>,
     /// Data is cold when it was neither written nor fetched for so long. The oldest data leaves
     /// sooner if the volume is 80 % full [default: 7d]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     after: Option<Duration>,
-    /// Dead objects stay for so long, which keeps backups valid. It can never be lowered
-    /// [default: 7d]
+    /// Dead objects stay for so long, which keeps backups valid that lack their cold data. It can
+    /// never be lowered [default: 7d]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     keep: Option<Duration>,
     /// Make the objects its own, after a restore from a cluster that is gone for good
     #[arg(long)]
     take_over: bool,
     /// Fetch all cold data, and end the tier
-    #[arg(long, conflicts_with_all = ["store", "after", "keep", "take_over"])]
+    #[arg(long, group = "transfer", conflicts_with_all = ["store", "after", "keep", "take_over"])]
     off: bool,
-    /// With --off: return at once, while the data comes back
-    #[arg(long, requires = "off")]
+    /// Return at once, while the data comes back, or is copied from the backup of a restored file
+    /// system
+    #[arg(long, requires = "transfer")]
     no_wait: bool,
     /// Do not ask
     #[arg(long, short)]
@@ -68,7 +72,12 @@ pub(super) async fn run(
     } else if is_change {
         let change = TierChange { store, after, keep, take_over };
         explain(&before, &change, yes, output)?;
-        client.set_tier(&name, change).await?
+        let changed = client.set_tier(&name, change).await?;
+        if changed.tier.as_ref().is_some_and(|tier| tier.from_backup) {
+            await_copy(client, &name, WaitFlags { no_wait, progress }, output).await?
+        } else {
+            changed
+        }
     } else {
         before
     };
@@ -85,14 +94,11 @@ fn explain(
     if before.tier.as_ref().is_some_and(|tier| tier.mode == TierMode::On) {
         return Ok(());
     }
-    let old_keep = before.tier.as_ref().map(|tier| Duration::from_secs(tier.keep_seconds));
-    let keep = change.keep.or(old_keep).map_or("7d".to_owned(), duration::format);
-
     let mut notice = format!(
         "with a tier, the store has the only copy of the cold data of {}.\n\
          - The file system and its new snapshots can not be cloned or saved to a file.\n\
-         - Its backups hold only the volume: names, attributes and hot data. Each is valid for \
-         {keep}, and can be restored only in place of the original.\n\
+         - Below level 7, its backups lack the cold data: each is valid for --keep, and can be \
+         restored only in place of the original.\n\
          - While the store is away, cold files can not be read, and a full volume takes no writes.",
         before.name
     );
@@ -104,6 +110,54 @@ fn explain(
     output.warn(&notice);
 
     confirmation::ask(yes, "Go on?")
+}
+
+/// Follows the task that gives a restored file system a tier of its own.
+async fn await_copy(
+    client: &MdsClient,
+    name: &VolumeName,
+    waiting: WaitFlags,
+    output: Output,
+) -> anyhow::Result<FileSystem> {
+    let mut copies = client.tasks(true).await?.tasks;
+    copies.retain(|task| task.kind == TaskKind::CopyTier && task.target == name.as_str());
+    if let Some(copy) = copies.into_iter().max_by_key(|task| task.id) {
+        task::ensure_succeeded(&waiting.follow(client, copy, output).await?)?;
+    }
+    Ok(client.file_system(name).await?)
+}
+
+/// Says what becomes of the cold data of a restored volume. Waits for its fetch if that is wanted.
+pub(in crate::commands) async fn follow_restore(
+    client: &MdsClient,
+    volume: &Volume,
+    waiting: WaitFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    if !volume.is_file_system() {
+        return Ok(());
+    }
+    let name: VolumeName = volume.name.parse().map_err(anyhow::Error::msg)?;
+    let Some(tier) = client.file_system(&name).await?.tier.filter(|tier| tier.from_backup) else {
+        return Ok(());
+    };
+
+    if tier.mode == TierMode::InBackup {
+        output.warn(&format!(
+            "the cold data of {name} stays in the backup, and no data turns cold. `spline fs tier \
+             {name} --store STORE` copies it to a tier of its own; `spline fs tier {name} --off` \
+             fetches it, if the volume is large enough"
+        ));
+        return Ok(());
+    }
+    output.warn(&format!(
+        "{name} fetches its cold data from the backup, and then has no tier; `spline fs tier \
+         {name} --store STORE` gives it one"
+    ));
+    if !waiting.no_wait {
+        await_fetch(client, &name, waiting.progress, output).await?;
+    }
+    Ok(())
 }
 
 /// Returns when the volume has all data.
@@ -165,12 +219,15 @@ pub(super) fn rows(tier: &Tier) -> Vec<(&'static str, String)> {
             ),
         ),
         TierMode::Leaving => ("tier", format!("{store}, ending: its data comes back")),
+        TierMode::InBackup => ("tier", "none of its own, see spline fs tier --help".to_owned()),
         _ => {
             ("tier", format!("{store}, off: the volume has all data, and the rest goes by itself"))
         }
     }];
 
-    if tier.foreign {
+    if tier.from_backup {
+        rows.push(("backup", format!("the cold data is read from its backup in {store}")));
+    } else if tier.foreign {
         rows.push(("foreign", "the objects belong to the original, which may delete them".into()));
     }
     if let Some(usage) = &tier.usage {

@@ -5,7 +5,7 @@ use super::routes::Routes;
 use super::tasks::{shown, shown_if_any};
 use super::{legible, name, optional_name};
 use crate::ops::leadership::Leadership;
-use crate::ops::soft_state::store_query::StoredBackup;
+use crate::ops::soft_state::store_query::{ColdData, StoredBackup};
 use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::AddedStore;
@@ -186,17 +186,21 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
         ),
     };
     let tier = backup.tier.map(told_tier_settings);
+    let cold_data = backup
+        .cold_data
+        .map(|it| ColdData { folder: legible(it.folder), needed_bytes: it.needed_bytes });
+    let (created_ms, now_ms) = (backup.created_unix_ms, crate::clock::unix_ms());
     StoredBackup {
         key,
         kind,
-        expired: tier
-            .as_ref()
-            .is_some_and(|it| it.has_expired(backup.created_unix_ms, crate::clock::unix_ms())),
+        expired: cold_data.is_none()
+            && tier.as_ref().is_some_and(|it| it.has_expired(created_ms, now_ms)),
         tier,
+        cold_data,
         address: Address { store: backup.store, cluster: backup.cluster, volume, id: backup.id },
         era: Era::new(backup.era),
         size: backup.size_bytes,
-        created_ms: backup.created_unix_ms,
+        created_ms,
         volume: backup.volume,
         name: backup.name,
         block_size: backup.block_size,
@@ -224,10 +228,15 @@ pub(super) fn told_tier_settings(told: pb::TierSettings) -> TierSettings {
 
 fn message(backup: StoredBackup) -> pb::VolumeBackup {
     let Address { store, cluster, volume, id } = backup.address;
+    let (created_ms, has_cold_data) = (backup.created_ms, backup.cold_data.is_some());
+    let needed_tier = backup.tier.as_ref().filter(|_| !has_cold_data);
     pb::VolumeBackup {
         kind: backup.kind.to_string(),
         tier: backup.tier.as_ref().map(tier_settings),
         expired: backup.expired,
+        cold_data: None,
+        has_cold_data,
+        expires_unix_ms: needed_tier.map_or(0, |tier| tier.expiry_ms(created_ms)),
         wrapped_key: String::new(),
         key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),
         id,
@@ -236,7 +245,7 @@ fn message(backup: StoredBackup) -> pb::VolumeBackup {
         volume_id: volume.get(),
         era: backup.era.get(),
         size_bytes: backup.size,
-        created_unix_ms: backup.created_ms,
+        created_unix_ms: created_ms,
         volume: backup.volume,
         name: backup.name,
         block_size: backup.block_size,

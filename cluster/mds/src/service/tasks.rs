@@ -100,7 +100,7 @@ pub(super) async fn shown(leadership: &Leadership, id: RowId) -> Result<pb::Task
 fn is_covered(leadership: &Leadership, task: &Task) -> bool {
     let volume = match &task.work {
         _ if !token::is_scoped() => return true,
-        Work::Flatten(volume) => *volume,
+        Work::Flatten(volume) | Work::CopyTier { volume, .. } => *volume,
         Work::Backup(backup) => backup.address.volume,
         Work::Sweep { .. } | Work::Verify { .. } | Work::DeleteTier { .. } => return false,
     };

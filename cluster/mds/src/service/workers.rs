@@ -4,13 +4,16 @@ use super::backups::{listed, location, store, tier_settings};
 use super::cuts_and_readers::{layers, segment};
 use super::routes::Routes;
 use crate::ops::context::Context;
+use crate::ops::file_systems::cold_data::{self, ObjectQuery};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::{Question, Reply, Seen, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use crate::ops::tasks::clipped;
 use crate::ops::tasks::worker_poll::{Orders, Report};
+use spline_files::NeededObject;
 use spline_metadata::MetaState;
 use spline_metadata::command::tasks::Ending;
+use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::record::tasks::{Address, Attempt, Findings, Location, Progress, RowId, Work};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
@@ -32,6 +35,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::workers::Finish, finish)
         .route(pb::workers::Answer, answer)
         .route(pb::workers::FindLayer, find_layer)
+        .route(pb::workers::ListColdObjects, list_cold_objects)
         .with_request_limit(super::REQUEST_BYTES_MAX)
 }
 
@@ -109,6 +113,26 @@ async fn find_layer(
         leadership.context.meta_log.peek(MetaState::require_recovered)?;
     }
     found
+}
+
+async fn list_cold_objects(
+    leadership: &Leadership,
+    asked: pb::ListColdObjectsRequest,
+) -> Result<pb::ListColdObjectsReply, Refusal> {
+    let pb::ListColdObjectsRequest { volume_id, era, from, may_estimate, attempt, is_last_try } =
+        asked;
+    let snapshot = SnapshotId::new(volume_id, era);
+    let query = ObjectQuery { snapshot, from, may_estimate, attempt, is_last_try };
+    let found = cold_data::needed_objects(&leadership.context, query).await?;
+
+    let object = |NeededObject { id, owner, era, version, length, is_dispensable }| {
+        pb::ColdObject { id, owner, era, version, data_bytes: length, dispensable: is_dispensable }
+    };
+    Ok(pb::ListColdObjectsReply {
+        cold_data: Some(pb::ColdData { folder: found.folder, needed_bytes: found.needed_bytes }),
+        objects: found.objects.into_iter().map(object).collect(),
+        next: found.next,
+    })
 }
 
 /// Adds the living workers as the members of their copyset, if anybody may read from them.
@@ -263,18 +287,26 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
                 layers,
             })
         }
-        Work::Backup(backup) => WorkMessage::Backup(pb::BackupWork {
-            backup: Some(address(&backup.address)),
-            oldest_base: state.oldest_base(backup.address.volume).get(),
-            era: backup.era.get(),
-            tier: (state.owner(backup.address.volume))
-                .and_then(|volume| Some(tier_settings(&volume.tier_at(backup.era)?.settings))),
-            volume: backup.volume,
-            name: backup.name,
-            created_unix_ms: backup.cut_ms,
-            scheduled: backup.scheduled,
-            full: backup.full,
-        }),
+        Work::Backup(backup) => {
+            let tier = state.owner(backup.address.volume).and_then(|it| it.tier_at(backup.era));
+            WorkMessage::Backup(pb::BackupWork {
+                backup: Some(address(&backup.address)),
+                oldest_base: state.oldest_base(backup.address.volume).get(),
+                era: backup.era.get(),
+                tier: tier.map(|tier| tier_settings(&tier.settings)),
+                copies_cold_data: tier.is_some() && state.backs_up_cold_data(),
+                cold_layer: tier.and_then(|tier| tier.backup_layer()).unwrap_or_default().get(),
+                volume: backup.volume,
+                name: backup.name,
+                created_unix_ms: backup.cut_ms,
+                scheduled: backup.scheduled,
+                full: backup.full,
+            })
+        }
+        Work::CopyTier { folder, volume, .. } => {
+            let layer = state.owner(volume)?.tier()?.backup_layer()?.get();
+            WorkMessage::CopyTier(pb::CopyTierWork { layer, folder })
+        }
         Work::Sweep { all_clusters, .. } => {
             let cluster = if all_clusters { "" } else { state.cluster() }.to_owned();
             let running =

@@ -15,6 +15,14 @@ pub enum TierCommand {
         /// A foreign folder becomes its own.
         takes_over: bool,
     },
+    /// As `TurnOn`, for a file system that reads its cold data from a backup: a task copies that to
+    /// the new folder first. Not before level 7.
+    Copy {
+        /// Those of the new tier.
+        settings: TierSettings,
+        /// When it was ordered, milliseconds since 1970.
+        now_ms: u64,
+    },
     /// Has all data fetched.
     TurnOff,
     /// The server with this session has found a tier in the volume that its orders lack.

@@ -114,6 +114,15 @@ pub enum Work {
         /// Its last owner.
         volume: VolumeId,
     },
+    /// Copies the cold data of a restored file system from its backup. Not before level 7.
+    CopyTier {
+        /// The store of its new tier.
+        store: String,
+        /// The new tier's folder.
+        folder: String,
+        /// The file system.
+        volume: VolumeId,
+    },
 }
 
 impl Work {
@@ -125,6 +134,7 @@ impl Work {
             Self::Sweep { .. } => "sweep",
             Self::Verify { .. } => "verify",
             Self::DeleteTier { .. } => "delete_tier",
+            Self::CopyTier { .. } => "copy_tier",
         }
     }
 
@@ -135,7 +145,8 @@ impl Work {
             Self::Backup(backup) => Some(&backup.address.store),
             Self::Sweep { store, .. }
             | Self::Verify { store, .. }
-            | Self::DeleteTier { store, .. } => Some(store),
+            | Self::DeleteTier { store, .. }
+            | Self::CopyTier { store, .. } => Some(store),
         }
     }
 
@@ -155,7 +166,9 @@ impl Work {
     /// Tasks of one lane run one after the other. So each backup can build on the one before.
     pub fn lane(&self) -> (&'static str, Option<&str>, Option<VolumeId>) {
         let volume = match self {
-            Self::Flatten(volume) | Self::DeleteTier { volume, .. } => Some(*volume),
+            Self::Flatten(volume)
+            | Self::DeleteTier { volume, .. }
+            | Self::CopyTier { volume, .. } => Some(*volume),
             Self::Backup(backup) => Some(backup.address.volume),
             Self::Sweep { .. } => None,
             Self::Verify { only, .. } => only.as_ref().map(|address| address.volume),

@@ -18,6 +18,21 @@ pub struct Tier {
     pub revision: u64,
     /// The last volumes that have had the folder before. Its owner mark may still name one.
     pub former_owners: Vec<u64>,
+    /// Set if the volume was made from a backup that holds cold data. Not before level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestoredTier>,
+}
+
+/// How a restored file system has come by its objects.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RestoredTier {
+    /// The backup, as a layer.
+    pub layer: VolumeId,
+    /// Folders that the volume's own rows may still name. They stand for the present one.
+    pub former_folders: Vec<String>,
+    /// From this era on, the folder has the objects. Until then only the backup has them, and the
+    /// tier is foreign.
+    pub copied: Option<Era>,
 }
 
 /// Where a tier lies, and its times.
@@ -43,6 +58,8 @@ pub enum TierMode {
     Leaving,
     /// From this era on, the volume has all data. The store may still have objects.
     Off(Era),
+    /// None: it stays in the backup from which the volume was restored. Not before level 7.
+    InBackup,
 }
 
 /// The folder of a file system that is gone with all its snapshots. It stays while backups are

@@ -6,9 +6,12 @@ use crate::MetaState;
 use crate::record::Volume;
 use crate::record::tasks::{RowId, Work};
 use crate::record::tiers::{AbandonedTier, Tier, TierSettings};
+use spline_types::VolumeId;
 
 /// A deletion that has failed, or was cancelled, is ordered again after so long.
 const RETRY_MS: u64 = 24 * 3600 * 1000;
+/// Time for the last attempt of a copy to hear that it must stop.
+const COPY_KEEP_SECONDS: u64 = 600;
 const FORMER_OWNERS_MAX: usize = 16;
 
 impl AbandonedTier {
@@ -43,6 +46,15 @@ impl MetaState {
             let row = AbandonedTier { settings, volume: volume.id, former_owners, due_ms: 0 };
             self.add_task_row(Row::AbandonedTier(row));
         }
+    }
+
+    /// For a folder to which a task has copied objects in vain.
+    pub(super) fn abandon_copy(&mut self, volume: VolumeId, store: &str, folder: &str) {
+        let (store, folder) = (store.to_owned(), folder.to_owned());
+        let settings =
+            TierSettings { store, folder, after_seconds: 0, keep_seconds: COPY_KEEP_SECONDS };
+        let row = AbandonedTier { settings, volume, former_owners: Vec::new(), due_ms: 0 };
+        self.add_task_row(Row::AbandonedTier(row));
     }
 
     /// For a folder that gets an owner again. Later backups of the former owner stay valid.

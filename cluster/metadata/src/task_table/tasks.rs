@@ -208,9 +208,9 @@ impl MetaState {
         Ok(self.add_task(work, now_ms))
     }
 
-    pub(super) fn add_task(&mut self, work: Work, now_ms: u64) -> RowId {
+    pub(crate) fn add_task(&mut self, work: Work, now_ms: u64) -> RowId {
         let target = match &work {
-            Work::Flatten(id) => {
+            Work::Flatten(id) | Work::CopyTier { volume: id, .. } => {
                 self.owner(*id).map_or_else(|| format!("volume {id}"), |row| row.name.to_string())
             }
             Work::Backup(backup) => self.title(backup.snapshot()),
@@ -317,6 +317,15 @@ impl MetaState {
             (Work::Flatten(volume), Stage::Done) => self.flattened(*volume),
             (Work::DeleteTier { folder, .. }, Stage::Done) => {
                 self.task_table.forget_abandoned(|settings| settings.folder == *folder);
+            }
+            (Work::CopyTier { store, folder, volume }, Stage::Done) => {
+                self.tier_copied(*volume, store, folder);
+            }
+            // A copy that restored metadata shows as unfinished may be the tier of its volume.
+            (Work::CopyTier { store, folder, volume }, _)
+                if task.attempt > 0 && id > self.task_floor() =>
+            {
+                self.abandon_copy(*volume, store, folder);
             }
             // A backup that a restored copy shows as unfinished may have been finished, and
             // reported so.

@@ -6,7 +6,7 @@
 use super::stores::NO_LAYER;
 use super::{Row, TaskTable};
 use crate::MetaState;
-use crate::record::tasks::{Pin, RowId, Stage, Store, Task, Work};
+use crate::record::tasks::{Location, Pin, RowId, Stage, Store, Task, Work};
 use crate::record::tiers::AbandonedTier;
 use spline_types::VolumeId;
 
@@ -48,6 +48,14 @@ impl MetaState {
             )),
             Work::DeleteTier { ref folder, .. } if !self.may_delete_folder(folder) => {
                 Some((Stage::Cancelled, "a file system has the tier again"))
+            }
+            Work::CopyTier { volume, .. } if !self.is_in_backup(volume) => {
+                Some((Stage::Cancelled, "the file system does not need the copy any more"))
+            }
+            Work::CopyTier { ref store, .. }
+                if self.task_table.store(store).is_ok_and(Location::has_had_several_disks) =>
+            {
+                Some((Stage::Failed, "its store has got another disk, name one that has only one"))
             }
             _ if task
                 .work

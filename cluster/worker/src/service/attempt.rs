@@ -1,9 +1,12 @@
 //! One attempt at a task, from its order to the report of its end.
 
+use super::cold_data::{self, TierVerification};
 use super::conversions::{self, Failure};
 use super::stall_detector::{Stall, WaitReason};
 use crate::{Shared, metrics, tasks};
-use spline_backup::{Error, Job, Label, Progress, Store, StoreSpec, TierFolder, TierOwner};
+use spline_backup::{
+    Error, Job, Label, ObjectFolder, Progress, Store, StoreSpec, TierFolder, TierOwner,
+};
 use spline_client::Waits;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::task_order::Work;
@@ -31,6 +34,7 @@ impl Attempt {
             Some(Work::Sweep(_)) => "sweep",
             Some(Work::Verify(_)) => "verify",
             Some(Work::DeleteTier(_)) => "delete_tier",
+            Some(Work::CopyTier(_)) => "copy_tier",
             None => "unknown",
         };
         let (progress, stall, has_ended) = Default::default();
@@ -129,7 +133,10 @@ impl Attempt {
             }
             Work::Backup(work) => self.back_up(shared, &spec.name, &store?, work).await,
             Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
-            Work::Verify(work) => self.verify(&store?, spec.read_only, work).await.map_err(failed),
+            Work::Verify(work) => {
+                self.verify(shared, &store?, spec.read_only, work).await.map_err(failed)
+            }
+            Work::CopyTier(work) => self.copy_tier(shared, store?, work).await.map_err(failed),
             Work::DeleteTier(work) => self.delete_tier(store?, work).await.map_err(failed),
         }
     }
@@ -142,8 +149,15 @@ impl Attempt {
         work: pb::BackupWork,
     ) -> Result<pb::TaskOutcome, Failure> {
         let failed = |error| Failure::at(name, error);
-        let (backup, era) = (conversions::backup(work.backup).map_err(failed)?, Era::new(work.era));
+        let backup = conversions::backup(work.backup.clone()).map_err(failed)?;
+        let era = Era::new(work.era);
         let (snapshot, key) = shared.client.open_stored_snapshot(backup.family.volume, era).await?;
+        let mut cold_data = None;
+        if work.copies_cold_data {
+            let found = cold_data::of_snapshot(shared, &work, self.number, key.is_some());
+            cold_data = Some(Box::pin(found).await.map_err(failed)?);
+        }
+
         let label = Label {
             file_system: snapshot.kind() == VolumeKind::FileSystem,
             tier: work.tier.map(conversions::tier_label),
@@ -152,14 +166,29 @@ impl Attempt {
             snapshot_name: work.name,
             created: work.created_unix_ms / 1000,
             scheduled: work.scheduled,
-            own_bytes: 0,
+            ..Label::default()
         };
         let oldest_base = Era::new(work.oldest_base);
         let job = Job { backup, attempt: self.number, era, label, full: work.full, oldest_base };
-        let made =
-            tasks::back_up(shared, snapshot, store, &job, &self.progress).await.map_err(failed)?;
+        let made = tasks::back_up(shared, snapshot, cold_data, store, &job, &self.progress)
+            .await
+            .map_err(failed)?;
         let base = made.base.map(|id| id.to_string()).unwrap_or_default();
         Ok(pb::TaskOutcome { base, mismatch: made.mismatch, ..Default::default() })
+    }
+
+    async fn copy_tier(
+        &self,
+        shared: &Shared,
+        store: Store,
+        pb::CopyTierWork { layer, folder }: pb::CopyTierWork,
+    ) -> Result<pb::TaskOutcome, Error> {
+        // The backup's hashes vouch for the objects, so it does not matter whether they are
+        // encrypted.
+        let backup = ObjectFolder::new(cold_data::backup_store(shared, layer), &folder, true)?;
+        let tier = ObjectFolder::new(store, &folder, true)?;
+        let objects = Box::pin(tasks::copy_tier(shared, &backup, &tier, &self.progress)).await?;
+        Ok(pb::TaskOutcome { objects, ..Default::default() })
     }
 
     async fn delete_tier(
@@ -206,6 +235,7 @@ impl Attempt {
 
     async fn verify(
         &self,
+        shared: &Shared,
         store: &Store,
         read_only: bool,
         work: pb::VerifyWork,
@@ -223,6 +253,11 @@ impl Attempt {
                 sum.damaged_objects += found.damaged_objects;
                 sum.archived_objects += found.archived_objects;
                 sum.hurt.extend(found.hurt.iter().map(ToString::to_string));
+
+                let (percent, attempt, progress) = (work.percent, self.number, &self.progress);
+                let tiers =
+                    TierVerification { shared, family: &family, percent, attempt, progress };
+                errors.put_off(Box::pin(tiers.run(found.dependent, &mut sum)).await)?;
                 sum.hurt.truncate(HURT_MAX);
             }
         }

@@ -1,7 +1,7 @@
 //! Translates between the messages of the metadata server and the words of the backup library.
 
 use spline_backup::{
-    BackupId, BackupRef, Error, Family, Info, ListedBackup, Store, StoreSpec, TierLabel,
+    BackupId, BackupRef, ColdLabel, Error, Family, Info, ListedBackup, Store, StoreSpec, TierLabel,
 };
 use spline_client::MetaError;
 use spline_rpc::mds as pb;
@@ -65,6 +65,8 @@ pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
             own_bytes: label.own_bytes,
             kind: if label.file_system { FileSystem } else { Block }.to_string(),
             tier: label.tier.map(tier_settings),
+            cold_data: (label.cold_data)
+                .map(|ColdLabel { folder, needed_bytes }| pb::ColdData { folder, needed_bytes }),
             wrapped_key: label.wrapped_key.unwrap_or_default(),
             ..Default::default()
         },
@@ -94,7 +96,9 @@ impl Failure {
     pub(super) fn at(store: &str, error: Error) -> Self {
         let whose = match error {
             Error::Full(_) => format!("backup store {store} is full: "),
-            Error::Invalid(_) | Error::NotFound(_) | Error::Source(_) => String::new(),
+            Error::Invalid(_) | Error::NotFound(_) | Error::Source(_) | Error::Tier { .. } => {
+                String::new()
+            }
             _ => format!("backup store {store}: "),
         };
         Self(pb::WorkFailure {

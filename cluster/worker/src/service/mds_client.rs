@@ -59,6 +59,13 @@ impl Mds {
         }))
     }
 
+    pub(super) async fn cold_objects(
+        &self,
+        request: pb::ListColdObjectsRequest,
+    ) -> Result<pb::ListColdObjectsReply, Failure> {
+        self.ask(pb::workers::ListColdObjects, request).await
+    }
+
     pub(super) async fn poll(
         &self,
         report: pb::PollWorkRequest,

@@ -32,6 +32,27 @@ impl Sightings {
         self.0.lock().get(store).is_some_and(is_unseen)
     }
 
+    /// The store of a tier. Another disk at its place would make all objects look lost.
+    pub(super) fn store_of_tier(&self, name: &str) -> Result<StoreSpec, Error> {
+        let Some(sighting) = self.0.lock().get(name).cloned() else {
+            return Err(Error::Refused(format!(
+                "the cold data lies in a store that this cluster lacks, add it under this name \
+                 with `spline backup store add`: store={name}"
+            )));
+        };
+        let is_doubtful = sighting.pending || is_unseen(&sighting);
+        let spec = conversions::store_spec(sighting.watched.and_then(|watched| watched.store));
+        // Nobody swaps a bucket like a disk.
+        if is_doubtful && spec.endpoint.is_empty() {
+            return Err(Error::Unavailable(format!(
+                "the worker does not see the store with the cold data; mount its directory on a \
+                 host that also sees the backups: store={name} url={}",
+                spec.url
+            )));
+        }
+        Ok(spec)
+    }
+
     pub(super) fn count_unseen(&self) -> usize {
         self.0.lock().values().filter(|sighting| is_unseen(sighting)).count()
     }

@@ -7,7 +7,7 @@ use crate::tier_link::{
 };
 use crate::volume::Lender;
 use futures_util::future::BoxFuture;
-use spline_backup::{Error, Marker, StoreSpec, Stores, TierFolder, TierOwner, TierSecret};
+use spline_backup::{Error, Marker, Store, StoreSpec, Stores, TierFolder, TierOwner, TierSecret};
 use spline_client::ClusterClient;
 use spline_files::{Origin, TierUsage};
 use spline_keys::VolumeKey;
@@ -54,8 +54,8 @@ impl ClusterTier {
     }
 
     async fn describe(&self, place: &TierPlace) -> Result<pb::DescribeTierReply, Error> {
-        let request =
-            pb::DescribeTierRequest { volume_id: self.origin.volume, store: place.store.clone() };
+        let TierPlace { store, folder } = place.clone();
+        let request = pb::DescribeTierRequest { volume_id: self.origin.volume, store, folder };
         let cluster = self.client.cluster_id();
         let call = Call { cluster: cluster.as_ref(), repeat: Repeat::Harmless };
         let answer =
@@ -78,6 +78,11 @@ impl TierLink for ClusterTier {
         TierOrders { tier: order.tier.clone().map(tier_order), must_close_soon: order.close_soon }
     }
 
+    fn is_former_folder(&self, folder: &str) -> bool {
+        let Some(order) = self.writer.as_ref().map(|it| it.order.borrow()) else { return false };
+        order.tier.as_ref().is_some_and(|tier| tier.former_folders.iter().any(|it| it == folder))
+    }
+
     fn history(&self) -> History {
         let cluster = self.client.cluster_id().map(|id| id.to_string()).unwrap_or_default();
         let TierOwner(owner) = TierOwner::of(&cluster, VolumeId::new(self.origin.volume));
@@ -88,10 +93,19 @@ impl TierLink for ClusterTier {
         self.writer.as_ref().map_or(0, |writer| writer.volume.current().era().get())
     }
 
-    fn open(&self, place: TierPlace) -> BoxFuture<'_, Result<TierFolder, Error>> {
+    fn open(&self, mut place: TierPlace) -> BoxFuture<'_, Result<TierFolder, Error>> {
         Box::pin(async move {
-            let pb::WatchedStore { store, marker, former_markers } =
-                self.describe(&place).await?.store.unwrap_or_default();
+            let told = self.describe(&place).await?;
+            if !told.folder.is_empty() {
+                place.folder = told.folder;
+            }
+            if told.backup_layer != 0 {
+                let (client, layer) = (self.client.clone(), VolumeId::new(told.backup_layer));
+                let backup = Store::of_backup(move |range| client.read_backup(layer, range));
+                return TierFolder::new(backup, &place.folder, self.secret.clone());
+            }
+
+            let pb::WatchedStore { store, marker, former_markers } = told.store.unwrap_or_default();
             let pb::BackupStore { name, url, endpoint, region, read_only } =
                 store.unwrap_or_default();
             let spec = StoreSpec { name, url, endpoint, region, read_only };
@@ -173,6 +187,7 @@ fn tier_order(told: pb::FileSystemTier) -> TierOrder {
     let mode = match told.mode.as_str() {
         "on" => TierMode::On,
         "off" => TierMode::Off,
+        "in_backup" => TierMode::InBackup,
         _ => TierMode::Leaving,
     };
     let (place, is_on) = (TierPlace { store, folder }, mode == TierMode::On);

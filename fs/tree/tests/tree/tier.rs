@@ -289,3 +289,31 @@ pub(crate) fn sample() -> Fixture {
     fs.assert_whole();
     fs
 }
+
+#[test]
+fn a_backup_needs_the_objects_of_files_and_an_older_one_those_that_died_after_it() {
+    let (mut fs, mut server) = (Fixture::large(), Server::default());
+    fs.begin_tier();
+    fs.tier(|tier| tier.set_history(History { owner: 2, generation: 0 }, 0));
+    let inos = ["dead", "cold", "cached"].map(|name| {
+        let ino = fs.make(ROOT, name, FileType::Regular);
+        fs.apply(write(ino, 0, vec![1; BLOCK]));
+        server.run(&mut fs, if name == "cached" { &TO_STORE[..2] } else { TO_STORE });
+        ino
+    });
+    server.work(&mut fs, Work::Pack);
+    fs.apply(write(inos[0], 0, vec![2; BLOCK]));
+    let death = Death { history: History::default(), era: 5, seconds: 0 };
+    fs.tier(|tier| tier.set_death(ObjectId(1), death));
+
+    let mut needed = |from, era| {
+        let found = fs.tier(|tier| tier.needed_objects(from, era));
+        assert_eq!((&*found.folder, found.next), ("c/tier-1", None));
+        Vec::from_iter(found.objects.iter().map(|it| (it.id, it.is_dispensable)))
+    };
+    assert_eq!(needed(0, None), [(2, false), (3, true)]);
+    assert_eq!(needed(3, None), [(3, true)]);
+    assert_eq!(needed(0, Some(4)), [(1, false), (2, false), (3, false)]);
+    assert_eq!(needed(0, Some(5)), [(2, false), (3, false)]);
+    assert!(needed(0, Some(2)).is_empty());
+}

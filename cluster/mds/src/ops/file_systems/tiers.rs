@@ -2,9 +2,10 @@
 //! for backups and restores.
 
 use super::{Target, server_client};
+use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::room;
-use crate::ops::soft_state::store_query::StoredBackup;
+use crate::ops::soft_state::store_query::{ColdData, StoredBackup};
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_metadata::command::tiers::TierCommand;
@@ -50,10 +51,19 @@ pub(crate) async fn turn_on(
     let target = Target::Named(name.clone());
     let plan = |state: &MetaState| {
         let volume = target.find(state)?;
-        Ok::<_, Refusal>((volume.id, settings(state, volume, &asked)?))
+        let settings = settings(state, volume, &asked)?;
+        let command = match volume.tier().and_then(Tier::backup_layer) {
+            Some(_) => TierCommand::Copy { settings, now_ms: unix_ms() },
+            None => TierCommand::TurnOn { settings, takes_over: asked.takes_over },
+        };
+        Ok::<_, Refusal>((volume.id, command))
     };
-    let (id, settings) = context.meta_log.read(plan).await??;
-    change(context, id, TierCommand::TurnOn { settings, takes_over: asked.takes_over }).await
+    let (id, command) = context.meta_log.read(plan).await??;
+    change(context, id, command).await
+}
+
+fn new_folder(state: &MetaState) -> String {
+    format!("{}/tier-{:016x}", state.cluster(), rand::random::<u64>())
 }
 
 fn settings(
@@ -77,7 +87,7 @@ fn settings(
 
     Ok(TierSettings {
         store: state.task_table().store(store)?.name.clone(),
-        folder: format!("{}/tier-{:016x}", state.cluster(), rand::random::<u64>()),
+        folder: new_folder(state),
         after_seconds: seconds(
             "after",
             asked.after_seconds,
@@ -123,7 +133,7 @@ pub(crate) async fn turn_off(context: &Context, name: &VolumeName) -> Result<(),
     change(context, id, TierCommand::TurnOff).await
 }
 
-/// Refuses the backup of a snapshot that would not be valid.
+/// Refuses a backup without cold data that would not be valid.
 pub(crate) fn ensure_worth_backup(
     tier: &Tier,
     title: &str,
@@ -133,7 +143,8 @@ pub(crate) fn ensure_worth_backup(
     if tier.is_foreign {
         return Err(Refusal::precondition(format!(
             "the cold data belongs to the file system of which this is a copy; back it up when it \
-             has fetched its data and shows no tier: snapshot={title}"
+             has fetched its data and shows no tier, or after spline cluster upgrade: \
+             snapshot={title}"
         )));
     }
     if !tier.settings.has_expired(cut_ms, now_ms) {
@@ -141,20 +152,36 @@ pub(crate) fn ensure_worth_backup(
     }
     Err(Refusal::precondition(format!(
         "the backup of a tiered file system is valid only for --keep after its snapshot, and that \
-         time is over; back the file system itself up: snapshot={title} keep={}s",
+         time is over; back the file system itself up, or run spline cluster upgrade, after which \
+         backups hold the cold data: snapshot={title} keep={}s",
         tier.settings.keep_seconds
     )))
 }
 
-/// The tier of a volume that is restored from a backup. Only a valid backup of this cluster gets
-/// the folder for its own. That the original must be gone is checked last, when the volume is made:
-/// nobody should delete it for a backup that is refused.
+/// The tier of a volume of `size` bytes that is restored from a backup.
+///
+/// Of the backups without cold data, only a valid one of this cluster gets the folder for its own.
+/// That the original must be gone is checked last, when the volume is made: nobody should delete it
+/// for a backup that is refused.
 pub(crate) fn of_restore(
     state: &MetaState,
     backup: &StoredBackup,
+    size: u64,
     lazy: bool,
 ) -> Result<Option<Box<Tier>>, Refusal> {
     let Some(settings) = backup.tier.clone() else { return Ok(None) };
+    if let Some(ColdData { folder, needed_bytes }) = backup.cold_data.clone() {
+        state.require_cold_backups()?;
+        // Nothing is ever written to this folder. It only differs from the original's.
+        let settings = TierSettings {
+            store: backup.address.store.clone(),
+            folder: new_folder(state),
+            ..settings
+        };
+        let mode = if lazy || needed_bytes > size { TierMode::InBackup } else { TierMode::Leaving };
+        return Ok((!folder.is_empty()).then(|| Box::new(Tier::of_backup(settings, mode, folder))));
+    }
+
     let id = &backup.address.id;
     if state.task_table().store(&settings.store).is_err() {
         return Err(Refusal::precondition(format!(

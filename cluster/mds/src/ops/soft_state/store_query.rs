@@ -139,11 +139,19 @@ pub(crate) struct StoredBackup {
     pub(crate) damaged_objects: u64,
     pub(crate) unreadable: bool,
     pub(crate) archived: bool,
-    /// The cold data of its file system may be gone.
+    /// It lacks the cold data of its file system, and that may be gone.
     pub(crate) expired: bool,
     pub(crate) kind: spline_types::VolumeKind,
     pub(crate) tier: Option<spline_metadata::record::tiers::TierSettings>,
+    pub(crate) cold_data: Option<ColdData>,
     pub(crate) key: Option<spline_keys::WrappedKey>,
+}
+
+/// What a backup that holds cold data says about it. The fields are those in `tasks.proto`.
+#[derive(Clone, Debug)]
+pub(crate) struct ColdData {
+    pub(crate) folder: String,
+    pub(crate) needed_bytes: u64,
 }
 
 impl StoredBackup {

@@ -135,6 +135,7 @@ impl Tasks {
         self.context.meta_log.peek(|state| {
             let row = state.snapshots().ready(snapshot)?;
             if let Some(tier) = state.owner(snapshot.volume).and_then(|it| it.tier_at(snapshot.era))
+                && !state.backs_up_cold_data()
             {
                 tiers::ensure_worth_backup(
                     tier,

@@ -58,7 +58,7 @@ impl Tasks {
             let backup = self.existing(store, id).await?;
             let attributes = self.context.meta_log.peek(|state| {
                 check_count(state)?;
-                let tier = tiers::of_restore(state, &backup, lazy)?;
+                let tier = tiers::of_restore(state, &backup, size.unwrap_or(backup.size), lazy)?;
                 let pool = usual_pool(state, name, PoolId::DEFAULT);
                 let attributes =
                     attributes_of_copy(asked, state, pool, backup.kind, backup.key.as_ref());

@@ -34,7 +34,11 @@ impl Lab {
         is_foreign: bool,
     ) -> Result<VolumeId, Refusal> {
         let mode = if is_foreign { TierMode::Leaving } else { TierMode::On };
-        let tier = Some(Box::new(Tier::inherited(settings(days), mode, is_foreign)));
+        self.restore_with(name, Tier::inherited(settings(days), mode, is_foreign))
+    }
+
+    fn restore_with(&mut self, name: &str, tier: Tier) -> Result<VolumeId, Refusal> {
+        let tier = Some(Box::new(tier));
         let attributes =
             Attributes { tier, file_system: Some(FileSystem::default()), ..Default::default() };
         let clone = clone(name, Source::Backup("old".into()), SnapshotId::new(0, 0));
@@ -45,6 +49,41 @@ impl Lab {
         Ok(self.state.volume_named(&name.parse().unwrap()).unwrap().id)
     }
 
+    /// From a backup that holds the cold data of `c/tier-1`.
+    fn restore_beside(&mut self, name: &str) -> VolumeId {
+        self.apply(Command::RaiseLevel { level: Level::SPACE, force: false }).unwrap();
+        let own = TierSettings { folder: format!("c/tier-{name}"), ..settings(1) };
+        let tier = Tier::of_backup(own, TierMode::InBackup, settings(1).folder);
+        let id = self.restore_with(name, tier).unwrap();
+
+        let flatten = self.log(Start(Work::Flatten(id)));
+        self.finish_task(flatten);
+        id
+    }
+
+    fn finish_task(&mut self, task: RowId) {
+        let attempt = Attempt { task, number: 1 };
+        for command in [Take(attempt, "w".into()), End(attempt, Progress::default(), done())] {
+            self.apply(Command::TaskTable(command.into(), self.now)).unwrap();
+        }
+    }
+
+    /// Orders a copy to the folder `c/tier-2`, and returns its task.
+    fn copy_tier(&mut self, id: VolumeId, store: &str) -> Result<RowId, Refusal> {
+        let (store, folder) = (store.into(), "c/tier-2".into());
+        let settings = TierSettings { store, folder, ..settings(1) };
+        self.apply(Command::Tier(id, TierCommand::Copy { settings, now_ms: self.now }))?;
+        let open = self.state.task_table().open.iter();
+        let copies = Vec::from_iter(open.filter(|(_, task)| task.work.kind() == "copy_tier"));
+        assert_eq!(copies.len(), 1);
+        Ok(*copies[0].0)
+    }
+
+    fn pins_backup_for(&mut self, name: &str) -> bool {
+        self.log(Upkeep);
+        self.state.task_table().pins.values().any(|pin| pin.user == name)
+    }
+
     fn tier(&self, id: VolumeId) -> Option<Tier> {
         self.state.owner(id).unwrap().tier().cloned()
     }
@@ -52,7 +91,7 @@ impl Lab {
     /// As the file server that opens it next.
     fn report(&mut self, volume: VolumeId, report: impl FnOnce(Epoch) -> TierCommand) {
         let (epoch, now_ms) = (self.state.volume(volume).unwrap().epoch, self.now);
-        let gateway = Gateway { id: "g".into(), place: None, level: Level::FILE_SYSTEMS };
+        let gateway = Gateway { id: "g".into(), place: None, level: self.state.level() };
         self.apply(Command::OpenSession { volume, epoch, gateway, resumes: false, now_ms })
             .unwrap();
 
@@ -175,4 +214,73 @@ fn the_store_of_a_tier_may_get_another_endpoint_but_no_other_disk() {
     lab.refuses(bucket("http://new", "other"), "another disk or bucket");
     lab.log(bucket("http://new", "b"));
     assert_eq!(lab.state.task_table().store("t").unwrap().endpoint, "http://new");
+}
+
+#[test]
+fn a_restore_beside_the_original_pins_its_backup_and_not_the_originals_folder() {
+    let mut lab = Lab::with_file_systems();
+    let original = lab.restore_tiered("a", 1, false).unwrap();
+    let copy = lab.restore_beside("b");
+    lab.delete(original, SnapshotDisposal::Delete);
+    assert!(lab.deletes_folder_after(1) && lab.pins_backup_for("b"));
+    lab.refuses(RemoveStore("s".into()), "the restored file system b");
+
+    lab.fetch_all(copy);
+    assert!(!lab.pins_backup_for("b"));
+}
+
+#[test]
+fn a_copy_gives_a_restored_file_system_a_folder_of_its_own() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_beside("b");
+    lab.log(AddStore(Location { name: "t".into(), url: "/t".into(), ..Location::default() }));
+    let task = lab.copy_tier(id, "t").unwrap();
+    assert_eq!(lab.copy_tier(id, "t").unwrap(), task);
+    assert!(lab.copy_tier(id, "s").unwrap_err().message.contains("task cancel"));
+    assert!(lab.tier(id).unwrap().backup_layer().is_some());
+
+    lab.finish_task(task);
+    let tier = lab.tier(id).unwrap();
+    assert_eq!((tier.mode, tier.is_foreign, tier.backup_layer()), (TierMode::On, false, None));
+    assert_eq!((&*tier.settings.store, &*tier.settings.folder), ("t", "c/tier-2"));
+    assert!(tier.stands_for("c/tier-1") && tier.stands_for("c/tier-b"));
+    assert!(!lab.pins_backup_for("b"));
+}
+
+#[test]
+fn a_snapshot_from_before_the_copy_keeps_the_pin() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_beside("b");
+    lab.cut(id, "before");
+    let task = lab.copy_tier(id, "s").unwrap();
+    lab.finish_task(task);
+    assert!(lab.pins_backup_for("b"));
+}
+
+#[test]
+fn a_copy_that_is_not_needed_any_more_is_cancelled_and_deleted() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_beside("b");
+    let attempt = Attempt { task: lab.copy_tier(id, "s").unwrap(), number: 1 };
+    lab.apply(Command::TaskTable(Take(attempt, "w".into()).into(), lab.now)).unwrap();
+
+    lab.apply(Command::Tier(id, TierCommand::TurnOff)).unwrap();
+    assert!(!lab.deletes_folder_after(0) && !lab.deletes_folder_after(0));
+    assert_eq!(lab.state.task_table().task(attempt.task).unwrap().stage, Stage::Cancelled);
+    assert!(lab.deletes_folder_after(1) && lab.state.task_table().abandoned("c/tier-2").is_some());
+}
+
+#[test]
+fn the_refusal_of_a_restore_in_place_names_the_clone_that_keeps_the_original() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    lab.fetch_all(id);
+    let hot = lab.cut(id, "hot");
+    let attributes = Attributes { file_system: Some(FileSystem::default()), ..Default::default() };
+    let new = NewClone { attributes, ..clone("test", Source::Snapshot(hot), hot) };
+    lab.change(SnapshotCommand::Clone(new));
+    lab.delete(id, SnapshotDisposal::Delete);
+
+    let message = lab.restore_tiered("b", 1, false).unwrap_err().message;
+    assert!(message.contains("clone test") && message.contains("spline flatten"), "{message}");
 }
