@@ -37,6 +37,13 @@ pub(super) async fn back_up(calls: &Calls, snapshot: &VolumeName) -> String {
     backup.id
 }
 
+/// Deletes a backup, and begins a sweep. What was restored from it must not suffer.
+pub(super) async fn delete(calls: &Calls, id: &str) {
+    let delete = async || calls.mds.delete_backup(id, None, None).await;
+    calls.persist(&format!("delete backup {id}"), delete).await;
+    calls.persist("sweep the store", async || calls.mds.sweep_store(None, false).await).await;
+}
+
 pub(super) async fn back_up_and_restore(
     calls: &Calls,
     snapshots: &mut Snapshots,

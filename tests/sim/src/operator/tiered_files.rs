@@ -8,13 +8,14 @@ use super::{Step, backups, tier};
 use crate::cluster::Role;
 use crate::file_system::{Contents, Edit, Mount};
 use crate::guest::BURST;
-use crate::kernel;
 use crate::plan::{any, chance, draw, up_to};
+use crate::{coverage, kernel};
 use anyhow::ensure;
 use spline_admin::Error;
+use spline_admin::states::TierMode;
 use spline_admin::tiers::WalkAction;
 use spline_admin::volumes::{Attributes, SnapshotDisposal};
-use spline_types::VolumeName;
+use spline_types::{Level, VolumeName};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -162,7 +163,8 @@ impl TieredFiles {
         self.contents = contents;
     }
 
-    /// The backup needs objects that are dead when the original is deleted.
+    /// The backup needs objects that are dead when the original is deleted. From level 7 on it has
+    /// copies of them, and is restored beside the original too.
     async fn replace_by_backup(&mut self) {
         let calls = Rc::clone(&self.calls);
         let snapshot =
@@ -172,7 +174,11 @@ impl TieredFiles {
         self.delete_snapshots().await;
         self.edit().await;
         tokio::time::sleep(up_to(PAUSE_MAX)).await;
-        self.delete().await;
+        let has_cold_data = calls.cluster.plan.level >= Level::SPACE.get();
+        let is_beside = has_cold_data && chance(0.7);
+        if !is_beside {
+            self.delete().await;
+        }
 
         let (name, is_lazy, plain) =
             (calls.new_name("restored"), chance(0.5), Attributes::default());
@@ -184,7 +190,33 @@ impl TieredFiles {
             }
         };
         calls.persist(&format!("restore {id} as {name}"), restore).await;
+
+        if is_beside {
+            self.compare().await;
+            self.delete().await;
+            coverage::add("check.restore_beside", 1);
+        }
         (self.name, self.contents) = (name, snapshot.contents);
+        if has_cold_data {
+            backups::delete(&calls, &id).await;
+        }
+        if chance(0.5) {
+            self.compare().await;
+            self.edit().await;
+        }
+        self.take_own_tier().await;
+    }
+
+    /// Returns when a restored file system has a folder of its own.
+    async fn take_own_tier(&self) {
+        let (calls, name) = (&self.calls, &self.name);
+        tier::turn_on(calls, name).await;
+        let is_on = async || {
+            let tier = calls.mds.file_system(name).await?.tier;
+            ensure!(tier.as_ref().is_some_and(|tier| tier.mode == TierMode::On), "{tier:?}");
+            Ok(())
+        };
+        calls.persist("copy the cold data from the backup (backup_restores)", is_on).await;
     }
 
     async fn delete(&mut self) {
