@@ -1,9 +1,10 @@
 //! Decides whether a call needs the server. The next client may get the same call again, so each
 //! step may be repeated.
 
-use crate::cache::Cache;
+use crate::cache::{Cache, Leased};
 use crate::handles::Handle;
 use crate::kernel::{Call, Caller, HandleId, Reply, WaitFor};
+use crate::pages::{Opening, Pages};
 use crate::slots::{Operation, Purpose};
 use crate::state::State;
 use bytes::Bytes;
@@ -23,6 +24,8 @@ const SET_ID_BITS: u32 = 0o6000;
 
 pub(crate) enum Verdict {
     Reply(Reply),
+    /// The cache has the attributes that are asked for.
+    Show(Leased),
     Ask { handle: Option<HandleId>, purpose: Purpose, operation: Operation },
     Interrupt(u64),
 }
@@ -38,6 +41,7 @@ fn ask_query(handle: Option<HandleId>, purpose: Purpose, query: Query) -> Verdic
 pub(crate) struct Admission<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) cache: &'a mut Cache,
+    pub(crate) pages: &'a mut Pages,
     /// A server is there, and has enough space.
     pub(crate) may_write_early: bool,
     /// Pages that count as valid may not have been dropped yet.
@@ -52,11 +56,15 @@ impl Admission<'_> {
             Call::Release(id) => Ok(self.release(id)),
             _ if self.state.registration().is_stale => Err(Errno::Stale),
             Call::Query { handle, query } => self.query(handle, query),
+            Call::Change { change: change @ Change::CreateUnnamed { .. }, .. } => {
+                self.ensure_free_handle()?;
+                Ok(ask_change(None, Purpose::Open, change))
+            }
             Call::Change { handle, change } => {
                 handle.map(|id| self.note_write(id)).transpose()?;
                 Ok(ask_change(handle, Purpose::Plain, change))
             }
-            Call::Open(ino) => self.open(HandleId(caller.id), ino),
+            Call::Open(ino) => self.open(caller, ino),
             Call::CreateAndOpen(create) => {
                 self.ensure_free_handle()?;
                 Ok(ask_change(None, Purpose::Open, Change::Create(create)))
@@ -64,6 +72,7 @@ impl Admission<'_> {
             Call::Write { handle, wait_for, bypasses_pages, write } => {
                 let State { handles, records, .. } = self.state;
                 handles.update(records, handle, |it| it.bypasses_pages = bypasses_pages);
+                self.pages.note_use(write.ino, handle, !bypasses_pages);
                 self.write(handle, wait_for, write)
             }
             Call::Lock { handle, ino, lock, waits } => self.lock(handle, ino, lock, waits),
@@ -86,16 +95,19 @@ impl Admission<'_> {
         Ok(())
     }
 
-    fn query(&self, handle: Option<HandleId>, query: Query) -> Result<Verdict, Errno> {
+    fn query(&mut self, handle: Option<HandleId>, query: Query) -> Result<Verdict, Errno> {
         handle.map(|id| self.handle(id)).transpose()?;
+        if let (Some(id), Query::Read { ino, .. }) = (handle, &query) {
+            self.pages.note_use(*ino, id, true);
+        }
+
         let cached = |ino| self.cache.get(ino, self.now);
         let lacks_xattrs = |ino| cached(ino).is_some_and(|it| !it.attributes.has_xattrs);
 
         if let Query::Attributes(ino) = query
             && let Some(leased) = cached(ino).filter(|_| !self.state.slots.has_early_writes(ino))
         {
-            let (attributes, timeout) = (leased.attributes, leased.until.since(self.now));
-            return Ok(Verdict::Reply(Reply::Attributes { attributes, timeout }));
+            return Ok(Verdict::Show(*leased));
         }
         match query {
             // The name has no lease of its own, so the kernel must ask each time.
@@ -111,7 +123,8 @@ impl Admission<'_> {
         }
     }
 
-    fn open(&mut self, id: HandleId, ino: Ino) -> Result<Verdict, Errno> {
+    fn open(&mut self, caller: Caller, ino: Ino) -> Result<Verdict, Errno> {
+        let id = HandleId(caller.id);
         if self.state.handles.get(id).is_some() {
             return Ok(Verdict::Reply(Reply::Opened { keeps_pages: false }));
         }
@@ -121,7 +134,14 @@ impl Admission<'_> {
         };
 
         self.state.handles.open(&mut self.state.records, id, ino);
-        let keeps_pages = self.cache.open(&leased.attributes)
+        let opening = Opening {
+            handle: id,
+            attributes: &leased.attributes,
+            sharing: self.state.handles.sharing(ino),
+            may_map: caller.may_map(),
+            is_size_known: true,
+        };
+        let keeps_pages = self.pages.open(opening)
             && !self.is_invalidating
             && !self.state.slots.has_early_writes(ino);
         Ok(Verdict::Reply(Reply::Opened { keeps_pages }))
@@ -160,8 +180,9 @@ impl Admission<'_> {
         Ok(ask_change(Some(id), purpose, Change::Lock { ino, lock }))
     }
 
-    fn flush(&self, id: HandleId, owner: LockOwner) -> Result<Verdict, Errno> {
+    fn flush(&mut self, id: HandleId, owner: LockOwner) -> Result<Verdict, Errno> {
         let &Handle { ino, has_failed_write, .. } = self.handle(id)?;
+        self.pages.note_use(ino, id, false);
         Ok(if self.state.handles.may_have_locks(ino, owner) {
             ask_change(Some(id), Purpose::Flush, Change::DropLocks { ino, owners: vec![owner] })
         } else if has_failed_write || self.state.slots.has_early_writes(ino) {
@@ -188,6 +209,7 @@ impl Admission<'_> {
 
     /// The kernel does not unlock what an open file owns.
     fn release(&mut self, id: HandleId) -> Verdict {
+        self.cache.listing_ends.remove(&id);
         let Handle { ino, mut owners, .. } =
             self.state.handles.get(id).cloned().unwrap_or_default();
         owners.retain(|owner| !self.pass_on(*owner, ino, id));

@@ -6,11 +6,13 @@ use crate::cache::Cache;
 use crate::direct_path::{Context, DirectPath, Transferred};
 use crate::invalidations::Invalidations;
 use crate::kernel::{Call, Caller, Invalidation, Kernel};
+use crate::pages::Pages;
+use crate::refreshes::{self, Refreshes};
 use crate::replies::Replies;
-use crate::slots::{CallSlot, Request};
+use crate::slots::{CallSlot, Operation, Purpose, Request};
 use crate::state::State;
 use spline_files::{
-    Answer, Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Subject, Time, ToMount,
+    Answer, Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Query, Subject, Time, ToMount,
     ToServer, User, Value,
 };
 use spline_process::clock::Moment;
@@ -48,6 +50,8 @@ pub(crate) struct Client<K> {
     pub(crate) direct_path: DirectPath,
     pub(crate) is_unmounted: bool,
     cache: Cache,
+    pages: Pages,
+    refreshes: Refreshes,
     phase: Phase,
     /// Also if the last answer is too old to tell.
     is_space_low: bool,
@@ -64,6 +68,8 @@ impl<K: Kernel> Client<K> {
             direct_path,
             is_unmounted: false,
             cache: Cache::default(),
+            pages: Pages::default(),
+            refreshes: Refreshes::default(),
             phase: Phase::Disconnected,
             is_space_low: true,
         };
@@ -83,8 +89,22 @@ impl<K: Kernel> Client<K> {
     }
 
     fn replies(&mut self, now: Moment) -> Replies<'_> {
-        let Self { state, cache, invalidations, kernel, .. } = self;
-        Replies { state, cache, invalidations, kernel, now }
+        let Self { state, cache, pages, refreshes, invalidations, kernel, .. } = self;
+        Replies { state, cache, pages, refreshes, invalidations, kernel, now }
+    }
+
+    fn with_refreshes<T>(
+        &mut self,
+        now: Moment,
+        step: impl FnOnce(&mut Refreshes, &mut refreshes::Context) -> T,
+    ) -> T {
+        let Self { refreshes, state, pages, invalidations, kernel, outbox, .. } = self;
+        step(refreshes, &mut refreshes::Context { state, pages, invalidations, kernel, outbox, now })
+    }
+
+    /// Whether a reply or a confirmation waits for the kernel.
+    pub(crate) fn awaits_kernel(&self) -> bool {
+        self.invalidations.are_awaited() || self.refreshes.are_under_way()
     }
 
     fn with_direct_path<T>(
@@ -107,12 +127,22 @@ impl<K: Kernel> Client<K> {
     pub(crate) fn take_call(&mut self, caller: Caller, call: Call, time: Time, now: Moment) {
         let may_write_early = self.is_welcomed() && !self.is_space_low;
         let is_invalidating = self.invalidations.are_under_way();
-        let Self { state, cache, .. } = self;
-        match (Admission { state, cache, may_write_early, is_invalidating, now })
+        let Self { state, cache, pages, .. } = self;
+        match (Admission { state, cache, pages, may_write_early, is_invalidating, now })
             .judge(caller, call)
         {
             Err(errno) => self.kernel.reply(caller, Err(errno)),
             Ok(Verdict::Reply(reply)) => self.kernel.reply(caller, Ok(reply)),
+            Ok(Verdict::Show(leased)) => {
+                match self.replies(now).show(leased.attributes, leased.until.since(now)) {
+                    Some(reply) => self.kernel.reply(caller, Ok(reply)),
+                    None => {
+                        let operation = Operation::Query(Query::Attributes(leased.attributes.ino));
+                        let purpose = Purpose::Plain;
+                        self.ask(Request { caller, handle: None, purpose, time, operation }, now);
+                    }
+                }
+            }
             Ok(Verdict::Ask { handle, purpose, operation }) => {
                 self.ask(Request { caller, handle, purpose, time, operation }, now);
             }
@@ -128,6 +158,9 @@ impl<K: Kernel> Client<K> {
     fn ask(&mut self, request: Request, now: Moment) {
         if let Some(link) = request.new_name() {
             self.cache.new_directories.add_name(link);
+        }
+        if let Some(ino) = request.changed_file() {
+            self.pages.note_change(ino, &self.invalidations);
         }
 
         let number = self.state.slots.insert(&mut self.state.records, request);
@@ -162,12 +195,18 @@ impl<K: Kernel> Client<K> {
         self.phase = Phase::Disconnected;
         self.outbox.clear();
         self.direct_path.reset();
+        self.refreshes = Refreshes::default();
         self.invalidations.forget_confirmations();
     }
 
     pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
         match message {
-            ToMount::Answer(answer) => self.take_answer(answer, now),
+            ToMount::Answer(answer) => {
+                if !self.with_refreshes(now, |all, cx| all.take_byte(&answer, cx)) {
+                    self.take_answer(answer, now);
+                }
+                self.with_refreshes(now, Refreshes::advance);
+            }
             ToMount::Granted(grant) => {
                 self.with_direct_path(now, |path, _, cx| path.take_grant(grant, cx));
             }
@@ -213,6 +252,7 @@ impl<K: Kernel> Client<K> {
         let number = ended.slot;
         if let Some(data) = self.with_direct_path(now, |path, _, cx| path.finish(ended, cx)) {
             self.replies(now).take_result(number, Ok(Value::Bytes(data)));
+            self.with_refreshes(now, Refreshes::advance);
         }
     }
 
@@ -225,7 +265,8 @@ impl<K: Kernel> Client<K> {
             known.address = address.to_string();
         });
         self.state.set_durable(durable);
-        self.cache.distrust_contents();
+        self.cache.distrust_names();
+        self.pages.distrust_all();
 
         let slots = &mut self.state.slots;
         let mut replays = slots.numbers_of(CallSlot::has_succeeded);
@@ -244,7 +285,9 @@ impl<K: Kernel> Client<K> {
             match subject {
                 Subject::Inode(ino) => {
                     self.cache.remove(ino);
-                    self.kernel.invalidate_attributes(ino);
+                    if !self.pages.is_shrinking(ino) {
+                        self.kernel.invalidate_attributes(ino);
+                    }
                 }
                 Subject::Name(link) => {
                     self.invalidations.begin(&mut self.kernel, Invalidation::Name(link));
@@ -262,6 +305,7 @@ impl<K: Kernel> Client<K> {
 
     pub(crate) fn confirm_invalidations(&mut self, now: Moment) {
         self.replies(now).release_held();
+        self.with_refreshes(now, Refreshes::advance);
         let may_be_blocked = self.is_unmounted || self.state.slots.may_lock_directory();
         while let Some(id) = self.invalidations.next_due(may_be_blocked, now) {
             self.outbox.push(ToServer::Invalidated { id });
@@ -351,7 +395,7 @@ impl<K: Kernel> Client<K> {
     }
 
     fn break_handles(&mut self) {
-        self.cache = Cache::default();
+        (self.cache, self.pages, self.refreshes) = Default::default();
         self.direct_path.reset();
         for ino in self.state.handles.evict(&mut self.state.records) {
             self.invalidations.begin(&mut self.kernel, Invalidation::Pages(ino));

@@ -102,7 +102,7 @@ impl<K: Kernel> EventLoop<K> {
             }
 
             let has_room = self.ending_since.is_none() && client.state.has_room();
-            let is_waiting = self.ending_since.is_some() || client.invalidations.are_awaited();
+            let is_waiting = self.ending_since.is_some() || client.awaits_kernel();
             let message = OptionFuture::from(self.link.as_mut().map(ServerLink::next));
             tokio::select! {
                 biased;

@@ -25,6 +25,14 @@ coded! {
     }
 }
 
+/// How many handles a file has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    Closed,
+    One,
+    Several,
+}
+
 #[derive(Default)]
 pub(crate) struct Handles {
     all: BTreeMap<HandleId, Stored<Handle>>,
@@ -64,13 +72,22 @@ impl Handles {
         ids.filter_map(|(_, id)| self.get(*id))
     }
 
+    pub(crate) fn sharing(&self, ino: Ino) -> Sharing {
+        let mut handles = self.by_inode.range((ino, HandleId(0))..=(ino, HandleId(u64::MAX)));
+        match (handles.next(), handles.next()) {
+            (None, _) => Sharing::Closed,
+            (_, None) => Sharing::One,
+            _ => Sharing::Several,
+        }
+    }
+
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
         self.of(ino).next().is_some()
     }
 
     /// Whether a handle's writes bypass pages that other handles may read.
     pub(crate) fn bypasses_other_handles(&self, id: HandleId) -> bool {
-        self.get(id).is_some_and(|it| it.bypasses_pages && self.of(it.ino).nth(1).is_some())
+        self.get(id).is_some_and(|it| it.bypasses_pages && self.sharing(it.ino) == Sharing::Several)
     }
 
     pub(crate) fn may_have_locks(&self, ino: Ino, owner: LockOwner) -> bool {

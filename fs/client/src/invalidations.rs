@@ -9,9 +9,13 @@ use std::time::Duration;
 /// An invalidation that may be blocked is confirmed after so long. The call that blocks it may wait
 /// for the mount that waits for the confirmation.
 pub(crate) const BLOCKED_LIMIT: Duration = Duration::from_millis(20);
-/// An append waits so long for old pages to be dropped. That outlasts a failover and a new holder.
-/// A longer wait is a deadlock with an unlink or a rename of its file.
-pub(crate) const APPEND_LIMIT: Duration = Duration::from_secs(10);
+/// A call that may hold its inode locked waits so long for pages to be dropped. That outlasts a
+/// failover and a new holder. A longer wait is a deadlock with an unlink or a rename of its file.
+pub(crate) const DROP_LIMIT: Duration = Duration::from_secs(10);
+
+/// The place of an invalidation in their order. The default lies before the first.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Position(u64);
 
 struct Confirmation {
     id: u64,
@@ -35,9 +39,14 @@ pub(crate) struct Invalidations {
 }
 
 impl Invalidations {
-    pub(crate) fn begin(&mut self, kernel: &mut dyn Kernel, invalidation: Invalidation) {
+    pub(crate) fn begin(&mut self, kernel: &mut dyn Kernel, invalidation: Invalidation) -> Position {
         self.begun += 1;
         kernel.invalidate(invalidation);
+        Position(self.begun)
+    }
+
+    pub(crate) fn has_finished(&self, position: Position) -> bool {
+        position.0 <= self.finished
     }
 
     pub(crate) fn finish_one(&mut self) {

@@ -15,9 +15,19 @@ coded! {
     pub struct Caller {
         /// Rises with each call. The call that opens a file gives its id to the handle.
         pub id: u64,
-        /// Only the [`Kernel`] reads these two, to shape the reply.
+        /// Only the [`Kernel`] reads it, to shape the reply.
         pub opcode: u32,
+        /// The same, but for an open it has the flags.
         pub argument: u32,
+    }
+}
+
+impl Caller {
+    /// Whether its open allows a shared mapping that writes.
+    pub(crate) fn may_map(self) -> bool {
+        const O_ACCMODE: u32 = 0o3;
+        const O_RDWR: u32 = 0o2;
+        self.argument & O_ACCMODE == O_RDWR
     }
 }
 
@@ -41,7 +51,8 @@ coded! {
     pub enum Call {
         /// Any but `Open`. Reads and syncs name their handle.
         Query { handle: Option<HandleId>, query: Query } = 1,
-        /// Any but those below. `ftruncate` and `fallocate` name their handle.
+        /// Any but those below. `ftruncate` and `fallocate` name their handle. `CreateUnnamed` also
+        /// opens its file.
         Change { handle: Option<HandleId>, change: Change } = 2,
         Open(ino: Ino) = 3,
         CreateAndOpen(create: Create) = 4,
@@ -113,12 +124,18 @@ pub struct Listed {
     pub found: Dentry,
 }
 
-coded! {
-    /// An invalidation that can block until other calls are answered.
-    pub enum Invalidation {
-        Name(link: Link) = 1,
-        Pages(ino: Ino) = 2,
-    }
+/// An invalidation that can block until other calls are answered.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Invalidation {
+    /// Drops a name.
+    Name(Link),
+    /// Drops a file's pages, after writing back those that are dirty.
+    Pages(Ino),
+    /// The same from the page with this offset on.
+    PagesFrom { ino: Ino, offset: u64 },
+    /// Stores a file's last byte, which raises a smaller size and leaves the other pages alone.
+    Size { ino: Ino, offset: u64, byte: u8 },
 }
 
 /// What the kernel has for the client.

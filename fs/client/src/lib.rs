@@ -6,8 +6,8 @@
 //!
 //! A call goes `event_loop` → `client` → `admission` (answers it from `cache` and `handles`, if it
 //! can) → `slots` → `direct_path` (takes large data to the `chunkservers`) → `link`. Its answer
-//! comes back through `replies`. `records` is the layout of the memory, and `state` what lies in
-//! it.
+//! comes back through `replies`, or through `refreshes` if the kernel's `pages` need work first.
+//! `records` is the layout of the memory, and `state` what lies in it.
 
 #![forbid(unsafe_code)]
 
@@ -26,7 +26,9 @@ mod kernel;
 mod link;
 mod locator;
 mod new_directories;
+mod pages;
 mod records;
+mod refreshes;
 mod replies;
 mod slots;
 mod state;

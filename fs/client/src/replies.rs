@@ -4,22 +4,24 @@
 //! the next client asks again, or finds the answer and replies again.
 
 use crate::cache::{Cache, Leased};
-use crate::invalidations::{APPEND_LIMIT, Invalidations};
+use crate::invalidations::{DROP_LIMIT, Invalidations};
 use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
+use crate::pages::{Cause, Delivery, Opening, Pages};
+use crate::refreshes::{Goal, Refreshes};
 use crate::slots::{Operation, Purpose, Request};
 use crate::state::State;
 use spline_files::{
-    Answer, Change, ChangeNumber, Errno, FileType, LockType, Query, Time, Value, Write,
+    Answer, Attributes, Change, ChangeNumber, Entry, Errno, FileType, LeasedInode, LockType, Query,
+    Value, Write,
 };
 use spline_process::clock::Moment;
 use std::time::Duration;
 
-/// An mtime that no file is likely to have.
-const NO_MTIME: Time = Time { seconds: 0, nanoseconds: 1 };
-
 pub(crate) struct Replies<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) cache: &'a mut Cache,
+    pub(crate) pages: &'a mut Pages,
+    pub(crate) refreshes: &'a mut Refreshes,
     pub(crate) invalidations: &'a mut Invalidations,
     pub(crate) kernel: &'a mut dyn Kernel,
     pub(crate) now: Moment,
@@ -95,13 +97,29 @@ impl Replies<'_> {
         }
     }
 
+    /// The reply to a query of attributes, unless that must wait for a refresh.
+    pub(crate) fn show(&mut self, attributes: Attributes, lease: Duration) -> Option<Reply> {
+        let sharing = self.state.handles.sharing(attributes.ino);
+        let timeout = match self.pages.deliver(&attributes, sharing, self.invalidations) {
+            Delivery::Plain => lease,
+            Delivery::Uncached => Duration::ZERO,
+            Delivery::Withheld => {
+                self.kernel.invalidate_attributes(attributes.ino);
+                Duration::ZERO
+            }
+            Delivery::AfterRefresh => return None,
+        };
+        Some(Reply::Attributes { attributes, timeout })
+    }
+
     /// Whoever gets a lock must find no old page or name. The mtime is not enough for that: the
     /// kernel ignores new attributes if another process writes the file meanwhile.
     fn delays_lock(&mut self, request: &Request, answer: &Answer) -> bool {
         let takes = request.lock().is_some_and(|it| it.lock_type != LockType::Unlocked);
         let Some(inode) = answer.inodes.first().filter(|_| takes) else { return false };
-        if !self.cache.open(&inode.attributes) {
-            self.invalidations.begin(self.kernel, Invalidation::Pages(inode.attributes.ino));
+        if self.pages.is_distrusted(inode.attributes.ino) {
+            let sharing = self.state.handles.sharing(inode.attributes.ino);
+            self.pages.drop_all(&inode.attributes, sharing, self.invalidations, self.kernel);
         }
 
         let number = ChangeNumber(answer.id);
@@ -118,19 +136,61 @@ impl Replies<'_> {
     fn delays_append(&mut self, request: &Request, answer: &Answer) -> bool {
         let is_seen =
             request.handle.is_some_and(|id| self.state.handles.bypasses_other_handles(id));
-        let Some(append) = request.append().filter(|_| is_seen && answer.result.is_ok()) else {
+        if !self.drop_last_page(request, answer) || !is_seen {
             return false;
-        };
+        }
 
         let number = ChangeNumber(answer.id);
-        self.invalidations.begin(self.kernel, Invalidation::Pages(append.ino));
-        self.invalidations.reply_later(number, Some(self.now + APPEND_LIMIT));
+        self.invalidations.reply_later(number, Some(self.now + DROP_LIMIT));
         self.state.slots.hold_reply(number, true);
         true
     }
 
+    /// Returns whether an append has bypassed a page, which is now being dropped.
+    fn drop_last_page(&mut self, request: &Request, answer: &Answer) -> bool {
+        let (Some(append), Some(inode)) = (request.append(), answer.inodes.first()) else {
+            return false;
+        };
+        let ino = append.ino;
+        if !self.bypasses_pages(request) || !self.pages.may_have_pages(ino) {
+            return false;
+        }
+
+        let old_size = inode.attributes.size.saturating_sub(append.data.len() as u64);
+        let offset = if self.pages.is_stale(ino) { 0 } else { old_size };
+        self.invalidations.begin(self.kernel, Invalidation::PagesFrom { ino, offset });
+        true
+    }
+
+    /// Also if its handle is gone.
+    fn bypasses_pages(&self, request: &Request) -> bool {
+        let handle = request.handle.and_then(|id| self.state.handles.get(id));
+        handle.is_none_or(|it| it.bypasses_pages)
+    }
+
+    /// The server knows nothing of mapped pages, so the hole that it has found may have data.
+    fn delays_seek(&mut self, request: &Request, answer: &Answer) -> bool {
+        let Operation::Query(Query::Seek { ino, offset, finds_hole }) = request.operation else {
+            return false;
+        };
+        let offset = match answer.result {
+            Ok(Value::Offset(hole)) if finds_hole => hole,
+            Ok(Value::Offset(data)) if data > offset => offset,
+            Err(Errno::PastEnd) => offset,
+            _ => return false,
+        };
+
+        let (number, goal) = (ChangeNumber(answer.id), Goal::WriteBack { ino, offset });
+        self.pages.may_be_dirty(ino, offset) && self.refreshes.begin(number, goal, self.state)
+    }
+
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
-        let is_own = matches!(request.change(), Some(Change::Write(it)) if it.offset.is_some());
+        let cause = match request.change() {
+            _ if request.changed_file().is_none() => Cause::NoChange,
+            _ if request.append().is_some() => Cause::Append,
+            Some(Change::Write(_)) if !self.bypasses_pages(request) => Cause::Write,
+            _ => Cause::OtherChange,
+        };
         for inode in &answer.inodes {
             let (attributes, ino) = (inode.attributes, inode.attributes.ino);
             // After these the kernel asks again only for size and times.
@@ -151,9 +211,7 @@ impl Replies<'_> {
             } else {
                 self.cache.remove(ino);
             }
-            if self.cache.observe(&attributes, is_own) && self.state.handles.is_open(ino) {
-                self.invalidations.begin(self.kernel, Invalidation::Pages(ino));
-            }
+            self.pages.observe(&attributes, cause);
         }
 
         if let (Some(Change::Create(create)), Ok(Value::Inode(ino))) =
@@ -173,7 +231,7 @@ impl Replies<'_> {
         }
         if let (Some(write), Err(errno)) = (request.early_write(), &answer.result) {
             tracing::warn!(inode = write.ino.0, ?errno, "an acknowledged write has failed");
-            self.cache.distrust_pages(write.ino);
+            self.pages.distrust(write.ino);
             self.invalidations.begin(self.kernel, Invalidation::Pages(write.ino));
         }
     }
@@ -201,7 +259,7 @@ impl Replies<'_> {
     fn conclude(&mut self, request: &Request, answer: &Answer, lease: Duration) {
         let Request { caller, purpose, .. } = *request;
         match purpose {
-            Purpose::EarlyWrite => {}
+            Purpose::EarlyWrite => drop(self.drop_last_page(request, answer)),
             Purpose::WaitForLock if answer.result == Err(Errno::Again) => {
                 if !self.state.slots.is_interrupted(caller.id) {
                     return;
@@ -209,9 +267,10 @@ impl Replies<'_> {
                 self.kernel.reply(caller, Err(Errno::Interrupted));
             }
             _ if self.delays_lock(request, answer) || self.delays_append(request, answer) => return,
+            _ if self.delays_seek(request, answer) => return,
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
-                let reply = self.reply_of(request, answer, lease);
+                let Some(reply) = self.reply_of(request, answer, lease).transpose() else { return };
                 self.kernel.reply(caller, reply);
             }
         }
@@ -242,56 +301,100 @@ impl Replies<'_> {
         }
     }
 
+    /// `None` if a refresh gives the reply.
     fn reply_of(
         &mut self,
         request: &Request,
         answer: &Answer,
         lease: Duration,
-    ) -> Result<Reply, Errno> {
+    ) -> Result<Option<Reply>, Errno> {
         let timeout = if answer.has_name_lease { lease } else { Duration::ZERO };
         let first = answer.inodes.first().ok_or(Errno::Io);
 
-        Ok(match (&request.operation, &answer.result) {
+        Ok(Some(match (&request.operation, &answer.result) {
             (Operation::Query(Query::Lookup(_)), Err(Errno::NotFound)) => Reply::Missing(timeout),
             (_, Err(errno)) => return Err(*errno),
             (Operation::Change(Change::Write(it)), _) => Reply::Written(it.data.len() as u32),
             (Operation::Query(Query::Open(_)), _) => {
-                let are_valid = self.cache.open(&first?.attributes);
+                let are_valid = self.open(request, first?, false);
                 Reply::Opened { keeps_pages: are_valid && !self.invalidations.are_under_way() }
             }
             (Operation::Query(Query::Attributes(_)), _) => {
-                let timeout = if first?.has_lease { lease } else { Duration::ZERO };
-                Reply::Attributes { attributes: first?.attributes, timeout }
-            }
-            (Operation::Change(Change::SetAttributes { ino, .. }), _) => {
-                // The kernel takes this mtime without dropping pages, and shows it to nobody. If it
-                // is wrong, the next query drops them.
-                let mut attributes = first?.attributes;
-                if attributes.mode.is(FileType::Regular) && !self.cache.has_valid_pages(*ino) {
-                    attributes.mtime = NO_MTIME;
+                let &LeasedInode { attributes, has_lease } = first?;
+                let reply = self.show(attributes, if has_lease { lease } else { Duration::ZERO });
+                if reply.is_none() {
+                    let number = ChangeNumber(answer.id);
+                    self.refreshes.begin(number, Goal::Show(attributes), self.state);
                 }
-                Reply::Attributes { attributes, timeout: Duration::ZERO }
+                return Ok(reply);
+            }
+            (Operation::Change(Change::SetAttributes { .. }), _) => {
+                self.pages.note_taken(&first?.attributes);
+                Reply::Attributes { attributes: first?.attributes, timeout: Duration::ZERO }
+            }
+            (Operation::Query(_), Ok(Value::Inode(_))) => {
+                Reply::Found(self.dentry(first?.attributes, timeout))
             }
             (_, Ok(Value::Inode(_))) => {
                 if request.purpose == Purpose::Open {
-                    self.cache.open(&first?.attributes);
+                    self.open(request, first?, true);
                 }
                 Reply::Found(Dentry { attributes: first?.attributes, timeout })
             }
-            (_, Ok(Value::Entries(entries))) => {
-                let lines = entries.iter().zip(&answer.inodes).map(|(entry, inode)| Listed {
-                    position: entry.position,
-                    name: entry.name.clone(),
-                    found: Dentry { attributes: inode.attributes, timeout },
-                });
-                Reply::Entries(lines.collect())
+            (_, Ok(Value::FirstEntries { entries, last_position })) => {
+                self.cache.listing_ends.extend(request.handle.map(|id| (id, *last_position)));
+                self.listing(request, entries, answer, timeout)
+            }
+            (_, Ok(Value::Entries(entries))) => self.listing(request, entries, answer, timeout),
+            (operation, Ok(Value::Bytes(bytes))) => {
+                if let Operation::Query(Query::Read { ino, offset, length }) = *operation
+                    && bytes.len() < length as usize
+                {
+                    self.pages.note_short_read(ino, offset + bytes.len() as u64);
+                }
+                Reply::Bytes(bytes.clone())
             }
             (_, Ok(Value::Done)) => Reply::Done,
-            (_, Ok(Value::Bytes(bytes))) => Reply::Bytes(bytes.clone()),
             (_, Ok(Value::Lock(lock))) => Reply::Lock(*lock),
             (_, Ok(Value::Offset(offset))) => Reply::Offset(*offset),
             (_, Ok(Value::Usage(usage))) => Reply::Usage(*usage),
             (_, Ok(Value::Extents(_))) => return Err(Errno::Io),
+        }))
+    }
+
+    /// Returns whether the kernel may keep its pages.
+    fn open(&mut self, request: &Request, inode: &LeasedInode, is_created: bool) -> bool {
+        self.pages.open(Opening {
+            handle: HandleId(request.caller.id),
+            attributes: &inode.attributes,
+            sharing: self.state.handles.sharing(inode.attributes.ino),
+            may_map: request.caller.may_map(),
+            is_size_known: is_created || inode.has_lease,
         })
+    }
+
+    fn dentry(&mut self, attributes: Attributes, timeout: Duration) -> Dentry {
+        let sharing = self.state.handles.sharing(attributes.ino);
+        if self.pages.withholds_with_name(&attributes, sharing, self.invalidations) {
+            self.kernel.invalidate_attributes(attributes.ino);
+        }
+        Dentry { attributes, timeout }
+    }
+
+    fn listing(
+        &mut self,
+        request: &Request,
+        entries: &[Entry],
+        answer: &Answer,
+        timeout: Duration,
+    ) -> Reply {
+        let end = request.handle.and_then(|id| self.cache.listing_ends.get(&id).copied());
+        let entries = entries.iter().take_while(|it| end.is_none_or(|end| it.position <= end));
+        let lines = entries.zip(&answer.inodes).map(|(entry, inode)| Listed {
+            position: entry.position,
+            name: entry.name.clone(),
+            found: self.dentry(inode.attributes, timeout),
+        });
+        Reply::Entries(lines.collect())
     }
 }

@@ -73,6 +73,16 @@ impl Request {
         }
     }
 
+    /// The file whose content or size it changes.
+    pub(crate) fn changed_file(&self) -> Option<Ino> {
+        match self.change()? {
+            Change::Write(write) => Some(write.ino),
+            Change::Fallocate(call) => Some(call.ino),
+            Change::SetAttributes { ino, changes } => changes.size.map(|_| *ino),
+            _ => None,
+        }
+    }
+
     pub(crate) fn append(&self) -> Option<&Write> {
         match self.change() {
             Some(Change::Write(write)) if write.offset.is_none() => Some(write),
@@ -309,6 +319,14 @@ impl Slots {
 
     pub(crate) fn unanswered(&self) -> impl ExactSizeIterator<Item = &Request> {
         self.unanswered.iter().map(|number| &self.all[number].request.value)
+    }
+
+    pub(crate) fn last_unanswered(&self) -> ChangeNumber {
+        self.unanswered.last().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn unanswered_up_to(&self, last: ChangeNumber) -> impl Iterator<Item = &Request> {
+        self.unanswered.range(..=last).map(|number| &self.all[number].request.value)
     }
 
     pub(crate) fn lock_waits(&self) -> usize {

@@ -118,6 +118,7 @@ impl Kernel for Device {
     }
 
     fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
+        let reply = reply.and_then(|reply| self.root.reply_for_kernel(caller, reply));
         tracing::trace!(caller.id, error = ?reply.as_ref().err(), "reply");
         send(&self.descriptor, fuse::encode_reply(self.outbox, caller, &reply));
         self.polling.note_reply(Instant::now());

@@ -13,6 +13,7 @@ const MINOR: u32 = 37;
 
 const ASYNC_READ: u64 = 1 << 0;
 const POSIX_LOCKS: u64 = 1 << 1;
+const EXPORT_SUPPORT: u64 = 1 << 4;
 const BIG_WRITES: u64 = 1 << 5;
 const DONT_MASK: u64 = 1 << 6;
 const FLOCK_LOCKS: u64 = 1 << 10;
@@ -28,12 +29,14 @@ const SETXATTR_EXT: u64 = 1 << 29;
 const INIT_EXT: u64 = 1 << 30;
 /// From Linux 6.6. Without it, a file that was opened for appending has no shared mappings.
 const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
+/// From Linux 6.12. Only a call that makes an inode then names its user.
+const ALLOW_IDMAP: u64 = 1 << 40;
 
 const REQUIRED: u64 = (ASYNC_READ | ASYNC_DIO | BIG_WRITES | MAX_PAGES)
     | (POSIX_LOCKS | FLOCK_LOCKS)
     | (DONT_MASK | POSIX_ACL | HANDLE_KILLPRIV_V2 | SETXATTR_EXT)
     | (AUTO_INVAL_DATA | CACHE_SYMLINKS | DO_READDIRPLUS | PARALLEL_DIROPS)
-    | INIT_EXT;
+    | (EXPORT_SUPPORT | INIT_EXT);
 
 /// Most calls under way that no process waits for, such as read-ahead.
 const BACKGROUND_MAX: u16 = 64;
@@ -69,7 +72,7 @@ impl Init {
             "this kernel's FUSE is too old, use Linux 6.1 or later: version={major}.{minor}"
         );
 
-        let flags = REQUIRED | offered & DIRECT_IO_ALLOW_MMAP;
+        let flags = REQUIRED | offered & (DIRECT_IO_ALLOW_MMAP | ALLOW_IDMAP);
         Ok(Self { flags, id: header.id, read_ahead_bytes })
     }
 

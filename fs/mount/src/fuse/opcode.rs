@@ -37,3 +37,4 @@ pub(super) const FALLOCATE: u32 = 43;
 pub(super) const READDIRPLUS: u32 = 44;
 pub(super) const RENAME2: u32 = 45;
 pub(super) const LSEEK: u32 = 46;
+pub(super) const TMPFILE: u32 = 51;

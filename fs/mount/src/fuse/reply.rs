@@ -1,7 +1,7 @@
 //! Encodes replies and invalidations. Each function fills the front of a buffer, and returns that
 //! part. A buffer has at least [`HEADERS_BYTES_MAX`](super::HEADERS_BYTES_MAX).
 
-use super::opcode::{CREATE, GETLK, GETXATTR, LISTXATTR, OPENDIR};
+use super::opcode::{CREATE, GETLK, GETXATTR, LISTXATTR, OPENDIR, TMPFILE};
 use bytes::BufMut;
 use spline_fileclient::{Caller, Dentry, Invalidation, Listed, Reply};
 use spline_files::limits::{BLOCK_BYTES, IO_BYTES_MAX, NAME_BYTES_MAX};
@@ -17,6 +17,7 @@ const FOPEN_DIRECT_IO: u32 = 1 << 0;
 const FOPEN_KEEP_CACHE: u32 = 1 << 1;
 const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_INVAL_ENTRY: i32 = 3;
+const NOTIFY_STORE: i32 = 4;
 /// As the offset of an invalidation: -1.
 const NO_PAGES: u64 = u64::MAX;
 /// Turns the id of a call into that of its interrupt.
@@ -58,12 +59,20 @@ pub fn encode_attribute_invalidation(buffer: &mut [u8], ino: Ino) -> &[u8] {
     message(buffer, 0, NOTIFY_INVAL_INODE, |out| put_u64s(out, [ino.0, NO_PAGES, 0]))
 }
 
-/// Drops a cached name, or all pages of a file. Writing it can block.
+/// Writing it can block.
 pub fn encode_invalidation<'a>(buffer: &'a mut [u8], invalidation: &Invalidation) -> &'a [u8] {
     match invalidation {
         Invalidation::Pages(ino) => {
             message(buffer, 0, NOTIFY_INVAL_INODE, |out| put_u64s(out, [ino.0, 0, 0]))
         }
+        Invalidation::PagesFrom { ino, offset } => {
+            message(buffer, 0, NOTIFY_INVAL_INODE, |out| put_u64s(out, [ino.0, *offset, 0]))
+        }
+        Invalidation::Size { ino, offset, byte } => message(buffer, 0, NOTIFY_STORE, |out| {
+            put_u64s(out, [ino.0, *offset]);
+            put_u32s(out, [size_of_val(byte) as u32, 0]);
+            out.put_u8(*byte);
+        }),
         Invalidation::Name(link) => message(buffer, 0, NOTIFY_INVAL_ENTRY, |out| {
             out.put_u64_ne(link.directory.0);
             put_u32s(out, [link.name.bytes().len() as u32, 0]);
@@ -112,7 +121,7 @@ fn put_reply(out: &mut &mut [u8], caller: Caller, reply: &Reply) {
         Reply::Done => {}
         Reply::Found(found) => {
             put_entry(out, found);
-            if caller.opcode == CREATE {
+            if matches!(caller.opcode, CREATE | TMPFILE) {
                 put_handle(out, caller, false);
             }
         }

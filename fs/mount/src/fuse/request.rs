@@ -11,8 +11,8 @@ use bytes::Bytes;
 use spline_fileclient::{Call, Caller, HandleId, WaitFor};
 use spline_files::limits::ENTRIES_MAX;
 use spline_files::{
-    AttributeChanges, Change, Create, Errno, Fallocate, FileType, IfExists, Ino, Lock, LockFamily,
-    LockOwner, LockType, Mode, Query, RenameMode, Time, Write, XattrMode,
+    AttributeChanges, Change, Create, Errno, Fallocate, FileType, IfExists, Ino, Link, Lock, LockFamily,
+    LockOwner, LockType, Mode, Name, Query, RenameMode, Time, Write, XattrMode,
 };
 
 const FATTR_MODE: u32 = 1 << 0;
@@ -31,6 +31,8 @@ const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const LK_FLOCK: u32 = 1 << 0;
 const SETXATTR_ACL_KILL_SGID: u32 = 1 << 0;
 const ROOT_UID: u32 = 0;
+/// A listing begins with `.` and `..`.
+const DOTS: u32 = 2;
 const SYMLINK_PERMISSIONS: u32 = 0o777;
 
 /// What to do with a request.
@@ -86,7 +88,7 @@ impl Decoder<'_> {
         let change = |change| Call::Change { handle: None, change };
 
         Ok(Some(match self.header.opcode {
-            LOOKUP => query(Query::Lookup(self.fields.link(ino)?)),
+            LOOKUP => query(self.lookup()?),
             GETATTR => query(Query::Attributes(ino)),
             READLINK => query(Query::Target(ino)),
             STATFS => query(Query::Usage(ino)),
@@ -110,6 +112,7 @@ impl Decoder<'_> {
             WRITE => self.write()?,
 
             CREATE => Call::CreateAndOpen(self.create()?),
+            TMPFILE => change(self.create_unnamed()?),
             OPEN | OPENDIR => {
                 [self.argument, _] = self.fields.u32s()?;
                 Call::Open(ino)
@@ -128,6 +131,16 @@ impl Decoder<'_> {
 
     fn handle(&mut self) -> Result<HandleId, Errno> {
         self.fields.u64s().map(|[id]| HandleId(id))
+    }
+
+    /// The kernel looks `.` and `..` up to find the inode of a file handle, and its path.
+    fn lookup(&mut self) -> Result<Query, Errno> {
+        let (directory, name) = (self.header.ino, self.fields.string()?);
+        Ok(match &name[..] {
+            b"." => Query::Attributes(directory),
+            b".." => Query::List { directory, after: 0, count: DOTS },
+            _ => Query::Lookup(Link { directory, name: Name::new(name)? }),
+        })
     }
 
     fn get_xattr(&mut self) -> Result<Query, Errno> {
@@ -195,6 +208,13 @@ impl Decoder<'_> {
         Ok(Create { link, mode, umask, user, device, target, if_exists })
     }
 
+    fn create_unnamed(&mut self) -> Result<Change, Errno> {
+        let [flags, bits, umask, _] = self.fields.u32s()?;
+        self.argument = flags;
+        let (Header { ino, user, .. }, mode) = (self.header, Mode::new(FileType::Regular, bits));
+        Ok(Change::CreateUnnamed { directory: ino, mode, umask, user })
+    }
+
     fn rename(&mut self) -> Result<Change, Errno> {
         let [directory] = self.fields.u64s()?;
         let [flags, _] = if self.header.opcode == RENAME2 { self.fields.u32s()? } else { [0, 0] };
@@ -243,7 +263,8 @@ impl Decoder<'_> {
             mtime: has(FATTR_MTIME).then(|| time(has(FATTR_MTIME_NOW), mtime, mtime_nanoseconds)),
             clears_setuid: has(FATTR_KILL_SUIDGID),
         };
-        // For `chown(-1, -1)` the kernel sends no field and no flag, and checks no permission.
+        // For `chown(-1, -1)` the kernel sends no field and no flag, and checks no permission. If
+        // the mount can be idmapped, it names no user either.
         changes.clears_setuid |=
             self.header.user.uid == ROOT_UID && changes == AttributeChanges::default();
 

@@ -3,7 +3,7 @@
 use crate::{bytes, link};
 use spline_fileclient::{Caller, Dentry, Invalidation, Listed, Reply};
 use spline_files::*;
-use spline_mount::fuse::{self, HEADERS_BYTES_MAX};
+use spline_mount::fuse::{self, HEADERS_BYTES_MAX, Root};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::new(4, 9);
@@ -103,7 +103,26 @@ fn invalidations_and_the_probe() {
     assert_eq!(attributes, bytes("4:28 4:2 8:0 8:5 8:ffffffffffffffff 8:0"));
     let pages = fuse::encode_invalidation(buffer, &Invalidation::Pages(Ino(5)));
     assert_eq!(pages, bytes("4:28 4:2 8:0 8:5 8:0 8:0"));
+    let tail = Invalidation::PagesFrom { ino: Ino(5), offset: 3 };
+    assert_eq!(fuse::encode_invalidation(buffer, &tail), bytes("4:28 4:2 8:0 8:5 8:3 8:0"));
+    let size = Invalidation::Size { ino: Ino(5), offset: 3, byte: b'z' };
+    assert_eq!(fuse::encode_invalidation(buffer, &size), bytes("4:29 4:4 8:0 8:5 8:3 4:1 4:0 z"));
     let name = fuse::encode_invalidation(buffer, &Invalidation::Name(link(5, "ab")));
     assert_eq!(name, bytes("4:23 4:3 8:0 8:5 4:2 4:0 ab\0"));
     assert_eq!(fuse::encode_probe(buffer, 2), bytes("4:10 4:0 8:3"));
+}
+
+#[test]
+fn the_parent_of_a_file_handle_never_lies_above_the_mount() {
+    let parent = |root, parents: &[u64]| {
+        let found = |ino: &u64| Dentry { attributes: Attributes { ino: Ino(*ino), ..FILE }, ..FOUND };
+        let dots = parents.iter().map(|it| Listed { position: 2, name: "..".into(), found: found(it) });
+        let lookup = Caller { id: 2, opcode: 1, argument: 0 };
+        match Root(Ino(root)).reply_for_kernel(lookup, Reply::Entries(dots.collect()))? {
+            Reply::Found(found) => Ok(found.attributes.ino.0),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!([parent(1, &[9, 1]), parent(5, &[9, 5]), parent(5, &[9, 6])], [Ok(1), Ok(1), Ok(6)]);
+    assert_eq!([parent(5, &[9, 1]), parent(1, &[])], [Err(Errno::Stale); 2]);
 }

@@ -50,6 +50,8 @@ fn node_1_is_the_directory_that_is_mounted() {
 #[test]
 fn queries() {
     check(1, "a\0", query(Query::Lookup(link(5, "a"))));
+    check(1, ".\0", query(Query::Attributes(INO)));
+    check(1, "..\0", query(Query::List { directory: INO, after: 0, count: 2 }));
     check(3, "", query(Query::Attributes(INO)));
     check(5, "", query(Query::Target(INO)));
     check(17, "", query(Query::Usage(INO)));
@@ -86,6 +88,10 @@ fn changes_of_names() {
         let call = Call::CreateAndOpen(Create { if_exists, ..new(0o100_644) });
         assert_eq!(check(35, &format!("4:{flags:x} 4:81a4 4:12 4:0 a\0"), call), flags);
     }
+
+    let Create { mode, umask, user, .. } = new(0o100_644);
+    let unnamed = change(Change::CreateUnnamed { directory: INO, mode, umask, user });
+    assert_eq!(check(51, "4:410002 4:81a4 4:12 4:0", unnamed), 0x41_0002);
 
     check(10, "a\0", change(Change::Unlink(link(5, "a"))));
     check(11, "a\0", change(Change::RemoveDirectory(link(5, "a"))));
@@ -180,7 +186,7 @@ fn some_requests_never_reach_the_client() {
         (1, &*format!("{}\0", "a".repeat(256)), refused(libc::ENAMETOOLONG)),
         (45, "8:3 4:4 4:0 a\0 b\0", refused(libc::EINVAL)),
         (43, "8:9 8:1 8:3 4:8 4:0", refused(libc::EOPNOTSUPP)),
-        (51, "", refused(libc::ENOSYS)),
+        (52, "", refused(libc::ENOSYS)),
         (2, "8:1", Request::Ignored),
         (42, "4:0 4:0", Request::Ignored),
     ] {
@@ -190,11 +196,11 @@ fn some_requests_never_reach_the_client() {
 
 #[test]
 fn init_takes_only_its_own_features_and_refuses_an_old_kernel() -> anyhow::Result<()> {
-    for (offered, taken) in [("4:25 4:20000 4:73fffffb 4:1", 0), ("4:2d 4:20000 8:ffffffffff", 10)]
+    for (offered, taken) in [("4:25 4:20000 4:73fffffb 4:1", 0), ("4:2d 4:20000 8:ffffffffffff", 110)]
     {
         let init = Init::decode(&request(26, &format!("4:7 {offered}")))?;
         let reply = format!(
-            "4:50 4:0 8:2 4:7 4:25 4:20000 4:70d4b463 2:40 2:30 4:100000 4:1 \
+            "4:50 4:0 8:2 4:7 4:25 4:20000 4:70d4b473 2:40 2:30 4:100000 4:1 \
              2:100 2:0 4:{taken} 28:0"
         );
         assert_eq!(init.encode(&mut [0xff; 4096], 4096), bytes(&reply));

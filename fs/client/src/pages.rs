@@ -1,0 +1,349 @@
+//! What the kernel has of the files that it has opened: pages, and a size. All of this knowledge
+//! may be lost at any time. Pure.
+//!
+//! A read asks for attributes first, and the kernel drops a file's pages if size or mtime have
+//! changed. That is both too little and too much:
+//!
+//! - The kernel ignores a reply that an invalidation, a write or another reply has overtaken. It
+//!   also raises the size before it drops the old last page. So a change by another mount needs a
+//!   refresh, which does both in the right order before the reply.
+//! - The mount's own write changes the mtime too. So such attributes are withheld from the kernel:
+//!   an invalidation overtakes them on purpose. `stat` shows them nevertheless.
+
+use crate::handles::Sharing;
+use crate::invalidations::{Invalidations, Position};
+use crate::kernel::{HandleId, Invalidation, Kernel};
+use spline_files::limits::BLOCK_BYTES;
+use spline_files::{Attributes, FileType, Ino, Mode, User};
+use std::collections::HashMap;
+
+/// Most files in the table. A full table is emptied.
+const FILES_MAX: usize = 100_000;
+/// While attributes are withheld, each read and each `stat` comes to the client. So many of those
+/// calls for each block of the file cost more than reading the file again.
+const WITHHELD_CALLS_PER_BLOCK: u64 = 4;
+
+/// The request that attributes answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// A write through the pages.
+    Write,
+    Append,
+    /// A truncation, an allocation or a direct write. The kernel may drop the pages for it.
+    OtherChange,
+    /// It has left the content as it was.
+    NoChange,
+}
+
+/// How the kernel is to get attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Delivery {
+    Plain,
+    /// It must take them at once, and ask again at the next call.
+    Uncached,
+    Withheld,
+    AfterRefresh,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct Permissions {
+    mode: Mode,
+    owner: User,
+}
+
+impl Permissions {
+    fn of(&Attributes { mode, owner, .. }: &Attributes) -> Self {
+        Self { mode, owner }
+    }
+}
+
+#[derive(Default)]
+struct File {
+    /// The newest that the server has told.
+    version: u64,
+    size: u64,
+    /// Bounds of the size that the kernel has.
+    size_min: u64,
+    size_max: u64,
+    /// Those that the kernel has.
+    permissions: Permissions,
+    /// It was read or written since its pages were last dropped.
+    may_have_pages: bool,
+    /// Those pages lack a change.
+    is_stale: bool,
+    /// The next open or lock drops the pages, although no change is known.
+    is_distrusted: bool,
+    /// It was opened for reading and writing, as a shared mapping needs.
+    may_be_mapped: bool,
+    /// The kernel has no valid attributes, and may be about to take a smaller size.
+    is_shrinking: bool,
+    /// The handle whose open may still be dropping the pages.
+    opener: Option<HandleId>,
+    withheld_calls_left: u64,
+    /// The last invalidation of a refresh.
+    refreshed_at: Position,
+}
+
+impl File {
+    /// For a file that an earlier client has opened. Only concurrent readers make it risky to let
+    /// the kernel take any size by itself.
+    fn unknown(attributes: &Attributes, sharing: Sharing) -> Self {
+        Self {
+            version: attributes.version,
+            size: attributes.size,
+            size_max: if sharing == Sharing::Several { 0 } else { u64::MAX },
+            permissions: Permissions::of(attributes),
+            may_have_pages: true,
+            is_stale: true,
+            may_be_mapped: true,
+            ..Self::default()
+        }
+    }
+
+    fn needs_refresh(&self, size: u64, invalidations: &Invalidations) -> bool {
+        self.is_stale
+            || (size, size) != (self.size_min, self.size_max)
+            || !invalidations.has_finished(self.refreshed_at)
+    }
+
+    fn note_dropped(&mut self) {
+        (self.may_have_pages, self.is_stale, self.is_distrusted) = (false, false, false);
+        self.withheld_calls_left = 0;
+    }
+}
+
+/// An open that has succeeded.
+pub(crate) struct Opening<'a> {
+    pub(crate) handle: HandleId,
+    pub(crate) attributes: &'a Attributes,
+    /// With the new handle.
+    pub(crate) sharing: Sharing,
+    pub(crate) may_map: bool,
+    /// No change can have come between the kernel's check of the permissions and these attributes.
+    pub(crate) is_size_known: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Pages {
+    files: HashMap<Ino, File>,
+}
+
+impl Pages {
+    fn file(&mut self, attributes: &Attributes, sharing: Sharing) -> &mut File {
+        if self.files.len() >= FILES_MAX {
+            self.files.clear();
+        }
+        self.files.entry(attributes.ino).or_insert_with(|| File::unknown(attributes, sharing))
+    }
+
+    /// Returns whether the kernel may keep its pages. If not, it drops them.
+    pub(crate) fn open(&mut self, opening: Opening) -> bool {
+        let Opening { handle, attributes, sharing, may_map, is_size_known } = opening;
+        let file = self.file(attributes, sharing);
+        let keeps_pages = !file.is_stale && !file.is_distrusted && file.opener.is_none();
+        file.opener = (!keeps_pages).then_some(handle);
+        file.is_distrusted = false;
+        file.may_be_mapped = may_map || (file.may_be_mapped && sharing == Sharing::Several);
+
+        // Other handles do not wait for this open, so what they need is left to a refresh.
+        if sharing == Sharing::One {
+            file.size_min = if is_size_known { attributes.size } else { 0 };
+            file.size_max = attributes.size;
+            if !keeps_pages {
+                file.note_dropped();
+            }
+        }
+        keeps_pages
+    }
+
+    /// For a call through a handle, whose open has thus returned.
+    pub(crate) fn note_use(&mut self, ino: Ino, handle: HandleId, fills_pages: bool) {
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.opener.take_if(|opener| *opener == handle);
+            file.may_have_pages |= fills_pages;
+        }
+    }
+
+    /// For a change that the kernel has made to its pages, which a refresh under way may undo.
+    pub(crate) fn note_change(&mut self, ino: Ino, invalidations: &Invalidations) {
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.is_stale |= !invalidations.has_finished(file.refreshed_at);
+        }
+    }
+
+    /// The kernel takes the end of a short read as the size.
+    pub(crate) fn note_short_read(&mut self, ino: Ino, end: u64) {
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.size_min = file.size_min.min(end);
+        }
+    }
+
+    /// For the reply to a change of attributes, which the kernel never ignores.
+    pub(crate) fn note_taken(&mut self, attributes: &Attributes) {
+        if let Some(file) = self.files.get_mut(&attributes.ino) {
+            (file.size_min, file.size_max) = (attributes.size, attributes.size);
+            (file.permissions, file.withheld_calls_left) = (Permissions::of(attributes), 0);
+        }
+    }
+
+    /// Takes note of attributes from the server.
+    pub(crate) fn observe(&mut self, &Attributes { ino, version, size, .. }: &Attributes, by: Cause) {
+        let Some(file) = self.files.get_mut(&ino).filter(|it| it.version != version) else { return };
+        let had_size = file.size_min == file.size;
+        // Otherwise the kernel expects an append in the wrong place.
+        let is_own = by != Cause::NoChange
+            && version == file.version.wrapping_add(1)
+            && (had_size || by != Cause::Append);
+        (file.version, file.size, file.withheld_calls_left) = (version, size, 0);
+        if !is_own {
+            file.is_stale |= file.may_have_pages;
+            return;
+        }
+
+        file.size_max = file.size_max.max(size);
+        if had_size {
+            file.size_min = size;
+        }
+        if by != Cause::OtherChange && file.may_have_pages {
+            file.withheld_calls_left = size.div_ceil(BLOCK_BYTES) * WITHHELD_CALLS_PER_BLOCK;
+        }
+    }
+
+    /// Decides about the reply to a query of attributes.
+    pub(crate) fn deliver(
+        &mut self,
+        attributes: &Attributes,
+        sharing: Sharing,
+        invalidations: &Invalidations,
+    ) -> Delivery {
+        let is_known = sharing != Sharing::Closed || self.files.contains_key(&attributes.ino);
+        if !is_known || !attributes.mode.is(FileType::Regular) {
+            return Delivery::Plain;
+        }
+        let (size, permissions) = (attributes.size, Permissions::of(attributes));
+        let file = self.file(attributes, sharing);
+        let needs_refresh = file.needs_refresh(size, invalidations);
+
+        // Only a reply can give the kernel other permissions or a smaller size.
+        if needs_refresh && sharing != Sharing::Closed {
+            if permissions == file.permissions && size >= file.size_max {
+                return Delivery::AfterRefresh;
+            }
+            if invalidations.has_finished(file.refreshed_at) {
+                file.permissions = permissions;
+            }
+            file.is_shrinking = size < file.size_max;
+            (file.size_min, file.size_max) = (file.size_min.min(size), size);
+            return Delivery::Uncached;
+        }
+
+        if !needs_refresh && permissions == file.permissions && file.withheld_calls_left > 0 {
+            file.withheld_calls_left -= 1;
+            return Delivery::Withheld;
+        }
+        (file.permissions, file.withheld_calls_left, file.is_shrinking) = (permissions, 0, false);
+        Delivery::Plain
+    }
+
+    /// Whether the attributes that come with a name must be withheld. Nobody sees them, and their
+    /// call may block an invalidation, so they never wait for a refresh.
+    pub(crate) fn withholds_with_name(
+        &mut self,
+        attributes: &Attributes,
+        sharing: Sharing,
+        invalidations: &Invalidations,
+    ) -> bool {
+        let is_known = sharing != Sharing::Closed || self.files.contains_key(&attributes.ino);
+        if !is_known || !attributes.mode.is(FileType::Regular) {
+            return false;
+        }
+        let file = self.file(attributes, sharing);
+        let needs_refresh = file.needs_refresh(attributes.size, invalidations);
+        let is_wanted = if needs_refresh { sharing != Sharing::Closed } else { file.withheld_calls_left > 0 };
+        is_wanted && !file.is_shrinking && Permissions::of(attributes) == file.permissions
+    }
+
+    /// Whether an invalidation of its attributes has no use, and could cost the kernel its size.
+    pub(crate) fn is_shrinking(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.is_shrinking)
+    }
+
+    pub(crate) fn is_stale(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_none_or(|file| file.is_stale)
+    }
+
+    pub(crate) fn is_distrusted(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_none_or(|file| file.is_stale || file.is_distrusted)
+    }
+
+    pub(crate) fn may_have_pages(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_none_or(|file| file.may_have_pages)
+    }
+
+    /// Whether a mapping may have data from this offset on that the server lacks.
+    pub(crate) fn may_be_dirty(&self, ino: Ino, offset: u64) -> bool {
+        let may_be_dirty = |it: &File| it.may_be_mapped && it.may_have_pages && offset < it.size_max;
+        self.files.get(&ino).is_none_or(may_be_dirty)
+    }
+
+    /// Whether the kernel may have a smaller size.
+    pub(crate) fn lacks_size(&self, attributes: &Attributes) -> bool {
+        self.files.get(&attributes.ino).is_some_and(|file| file.size_min < attributes.size)
+    }
+
+    /// Whether the file has become shorter than in these attributes.
+    pub(crate) fn has_shrunk(&self, attributes: &Attributes) -> bool {
+        self.files.get(&attributes.ino).is_some_and(|file| file.size < attributes.size)
+    }
+
+    pub(crate) fn refreshed_at(&self, ino: Ino) -> Position {
+        self.files.get(&ino).map(|file| file.refreshed_at).unwrap_or_default()
+    }
+
+    pub(crate) fn drop_all(
+        &mut self,
+        attributes: &Attributes,
+        sharing: Sharing,
+        invalidations: &mut Invalidations,
+        kernel: &mut dyn Kernel,
+    ) {
+        let file = self.file(attributes, sharing);
+        file.note_dropped();
+        file.refreshed_at = invalidations.begin(kernel, Invalidation::Pages(attributes.ino));
+    }
+
+    /// Gives the kernel the size of these attributes. Without the file's last `byte`, that is left
+    /// to the next reply.
+    pub(crate) fn grow(
+        &mut self,
+        &Attributes { ino, version, size, .. }: &Attributes,
+        byte: Option<u8>,
+        invalidations: &mut Invalidations,
+        kernel: &mut dyn Kernel,
+    ) {
+        let Some(file) = self.files.get_mut(&ino).filter(|it| it.size_min < size) else { return };
+        (file.size_min, file.size_max) = (size, file.size_max.max(size));
+        let Some(byte) = byte else { return };
+
+        let offset = size - 1;
+        file.may_have_pages = true;
+        file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, offset, byte });
+        // The byte may be older than the page that it lands in.
+        if file.version != version {
+            file.refreshed_at = invalidations.begin(kernel, Invalidation::PagesFrom { ino, offset });
+        }
+    }
+
+    /// For a new connection. A server that has died may have overwritten data without raising the
+    /// file's version.
+    pub(crate) fn distrust_all(&mut self) {
+        self.files.values_mut().for_each(|file| file.is_distrusted = true);
+    }
+
+    /// For a write that has failed after the kernel was told of its success.
+    pub(crate) fn distrust(&mut self, ino: Ino) {
+        if let Some(file) = self.files.get_mut(&ino) {
+            (file.is_stale, file.size_max) = (true, u64::MAX);
+        }
+    }
+}
