@@ -219,12 +219,15 @@ impl ClusterClient {
         recovery_report.given_to(history);
     }
 
-    /// Closes a session, so that another gateway may open the volume at once.
+    /// Closes a session, so that another gateway may open the volume at once. It must answer no
+    /// more requests, because it hands in its evidence for a salvage.
     ///
     /// # Errors
     /// `Refused`, `Unreachable`.
     pub async fn close_session(&self, volume: VolumeId, epoch: Epoch) -> Result<(), MetaError> {
-        self.shared.network.mds.close(volume, epoch).await
+        let known = self.recovery_reports().of((volume, epoch));
+        let needs = known.and_then(|known| known.unsynced.lock().needs());
+        self.shared.network.mds.close(volume, epoch, needs).await
     }
 
     /// Records that the file system of a session has a superblock, so that it is never formatted

@@ -75,6 +75,10 @@ impl FenceTargets {
         }
     }
 
+    pub(crate) fn has(&self, copyset: CopysetId) -> bool {
+        self.chunks.lock().contains_key(&copyset)
+    }
+
     /// Returns at most `limit` copysets.
     pub(crate) fn known(&self, limit: usize) -> Vec<FenceTarget> {
         let target = |(copyset, index): (&CopysetId, &ChunkIndex)| {

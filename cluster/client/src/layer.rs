@@ -17,6 +17,8 @@ pub struct Layer {
     /// Bytes.
     pub(crate) size: u64,
     pub(crate) segments: Segments,
+    /// As [`OpenedSession::zero_gaps`](crate::OpenedSession::zero_gaps).
+    pub(crate) zero_gaps: bool,
 }
 
 /// The copysets of segments. They take turns among the chunks of their segment.

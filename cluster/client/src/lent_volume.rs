@@ -96,7 +96,8 @@ impl LentVolume {
     fn session(&self, description: &OpenedSession, epoch: Epoch, era: Era) -> Session<Transport> {
         let session = self.cluster.data_path(OnUnavailable::Wait, description.layers.clone());
         let key = description.key.as_ref().map(|it| it.key.clone());
-        Session { key, writers: Writers::Borrower, ..session.of(self.volume, epoch, era) }
+        let (writers, zero_gaps) = (Writers::Borrower, description.zero_gaps);
+        Session { key, writers, zero_gaps, ..session.of(self.volume, epoch, era) }
     }
 
     async fn locate(

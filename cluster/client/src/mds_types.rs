@@ -157,6 +157,8 @@ pub struct OpenedSession {
     pub era: Era,
     /// What lies below a clone, the nearest first. The clone has every segment of the first.
     pub layers: Arc<[Layer]>,
+    /// A salvage may have lost its flatten. Without a layer, gaps in its clone bitmaps are zeros.
+    pub zero_gaps: bool,
     /// The key of an encrypted volume.
     pub key: Option<UnlockedKey>,
     /// What it remembers of moves.

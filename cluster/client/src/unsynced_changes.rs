@@ -1,7 +1,7 @@
 //! The acknowledged changes of a session that some voter may lack. They are the evidence for a
 //! salvage: the last replica of a copyset has lost exactly those beyond its log.
 //!
-//! Called by `volume` with each answer, and by `client` for an inquiry. Pure.
+//! Called by `volume` with each answer, and by `client` for an inquiry or a close. Pure.
 
 use fnv::FnvHashMap;
 use spline_types::{ByteRange, ChunkIndex, ChunkRange, CopysetId, LogPosition, Replication};
@@ -35,6 +35,16 @@ pub(crate) struct Evidence {
     pub(crate) unlisted: Vec<CopysetId>,
     /// Copysets whose survivors have all changes of earlier sessions.
     pub(crate) with_older: Vec<CopysetId>,
+}
+
+/// How far the log of a copyset's survivor must reach.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LogNeeds {
+    pub(crate) copyset: CopysetId,
+    /// To have the changes of the session. `None` if there were none.
+    pub(crate) changes: Option<LogPosition>,
+    /// To have those of earlier sessions. `None` if that is not known.
+    pub(crate) older: Option<LogPosition>,
 }
 
 /// The lists of one session.
@@ -108,6 +118,25 @@ impl UnsyncedChanges {
 
         let changes = self.copysets.entry(copyset).or_default();
         (changes.first, changes.has_gap) = (first, changes.has_gap || has_gap);
+    }
+
+    /// Notes a copyset in which the volume had no segment, so no earlier session has changed it.
+    pub(crate) fn note_new(&mut self, copyset: CopysetId) {
+        self.copysets.entry(copyset).or_default().first = Some(LogPosition::default());
+    }
+
+    /// What survivors need of a session that has ended. `None` if a change has no position.
+    pub(crate) fn needs(&self) -> Option<Vec<LogNeeds>> {
+        let mut all = Vec::new();
+        for (&copyset, known) in &self.copysets {
+            if known.has_gap {
+                return None;
+            }
+            let listed = known.list.iter().map(|(at, _)| *at).max();
+            let changes = listed.max(known.last_merged).max(known.forgotten);
+            all.push(LogNeeds { copyset, changes, older: known.first });
+        }
+        Some(all)
     }
 
     /// Compares the lists with the logs of survivors.
@@ -221,6 +250,30 @@ mod tests {
         changes.note(COPYSET, None, Some(Replication { answered: at(20), synced: 0 }));
         assert_eq!(evidence(&changes, at(19)).unlisted, [COPYSET]);
         assert_eq!(evidence(&changes, at(20)).unlisted, []);
+    }
+
+    #[test]
+    fn a_new_copyset_has_no_older_changes_although_only_mounts_have_written_it() {
+        let mut changes = UnsyncedChanges::default();
+        changes.note_new(COPYSET);
+        changes.note_lent(COPYSET, block(11), Some(Replication { answered: at(11), synced: 0 }));
+
+        let whole = Evidence { with_older: vec![COPYSET], ..Evidence::default() };
+        assert_eq!(evidence(&changes, at(11)), whole);
+    }
+
+    #[test]
+    fn a_closed_session_needs_the_log_up_to_its_last_change() {
+        let needs =
+            |changes| Some(vec![LogNeeds { copyset: COPYSET, changes, older: Some(at(10)) }]);
+        assert_eq!(written(11..11, 0).needs(), needs(None));
+
+        let mut changes = written(11..16, 12);
+        assert_eq!(changes.needs(), needs(Some(at(15))));
+        changes.note(COPYSET, None, Some(Replication { answered: at(20), synced: 20 }));
+        assert_eq!(changes.needs(), needs(Some(at(15))), "a new voter may lack it");
+        changes.note(COPYSET, Some(block(21)), None);
+        assert_eq!(changes.needs(), None);
     }
 
     #[test]

@@ -93,6 +93,8 @@ pub(crate) struct Session<N> {
     pub(crate) fence: Fence,
     pub(crate) eras: Arc<Eras>,
     pub(crate) layers: Arc<[Layer]>,
+    /// See [`OpenedSession::zero_gaps`](crate::OpenedSession::zero_gaps).
+    pub(crate) zero_gaps: bool,
     pub(crate) bitmaps: BitmapCache,
     pub(crate) waits: Waits,
     /// `None` if the data is plain, or is passed on as it is stored.
@@ -157,6 +159,7 @@ impl<N: Network> Session<N> {
             fence,
             eras,
             layers,
+            zero_gaps: false,
             bitmaps,
             waits,
             key: None,
@@ -233,6 +236,9 @@ impl<N: Network> Session<N> {
         }
         if !self.layers.is_empty() {
             return Box::pin(self.execute_beside_layers(priority, span, payload, give_up_at)).await;
+        }
+        if self.zero_gaps {
+            return Box::pin(self.execute_over_zeros(priority, span, payload, give_up_at)).await;
         }
         let aim = ChunkView::Session { layered: false };
         let body = self.call_nearest(priority, span, aim, payload, give_up_at).await?;

@@ -59,10 +59,11 @@ impl VolumeClient {
         );
         let key = opened.key.as_ref().map(|it| it.key.clone());
         let parent = cluster.parent_cache().of(opened.history, opened.volume, &opened.layers);
-        let (read_only, ended) = (opened.read_only, opened.ended);
+        let OpenedSession { read_only, ended, zero_gaps, .. } = *opened;
         let writers =
             if opened.kind == VolumeKind::FileSystem { Writers::Lender } else { Writers::Sole };
-        let session = Session { key, read_only, writers, ended, parent, unsynced, ..session };
+        let session =
+            Session { key, read_only, zero_gaps, writers, ended, parent, unsynced, ..session };
         let volume = opened.volume;
         let epoch = opened.epoch;
         let targets = Arc::new(FenceTargets::new(opened));
@@ -125,6 +126,9 @@ impl VolumeClient {
     pub async fn allocate_segment(&self, index: SegmentIndex) -> Result<Arc<[CopysetId]>, Fault> {
         let ask = || self.cluster.allocate_segment(self.volume, self.epoch, index);
         let copysets = self.of_metadata(&format!("allocate segment {index}"), ask).await?;
+        for copyset in copysets.iter().filter(|copyset| !self.targets.has(**copyset)) {
+            self.session.unsynced.lock().note_new(*copyset);
+        }
         self.targets.add(index, &copysets);
         self.recovery_report.allocated(index, &copysets);
         Ok(copysets)

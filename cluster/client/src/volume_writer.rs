@@ -131,8 +131,13 @@ impl ClusterClient {
 
         // What an older server still reads from a clone's layers is no staler than its own cache,
         // which the grace period allows for. So there is no wait for that.
-        let fenced = writer.client.fence_off_source(FILE_SYSTEM_FENCE_LIMIT).await;
-        fenced.map_err(|why| self.not_fenced(name, &why))?;
+        if let Err(why) = writer.client.fence_off_source(FILE_SYSTEM_FENCE_LIMIT).await {
+            // A session that is left open would cost a closed file system its proof in a salvage.
+            if opened.given_back {
+                writer.close().await?;
+            }
+            return Err(self.not_fenced(name, &why));
+        }
 
         if opened.read_only {
             writer.close().await?;
@@ -167,9 +172,9 @@ impl ClusterClient {
     }
 }
 
-async fn renew(client: VolumeClient, holder: String, lease: Duration) {
+async fn renew(client: VolumeClient, holder: String, mut pause: Duration, lease: Duration) {
     loop {
-        tokio::time::sleep(renewal_period(lease)).await;
+        tokio::time::sleep(std::mem::replace(&mut pause, renewal_period(lease))).await;
         match client.cluster.renew(&holder, &[(client.volume, client.epoch)]).await {
             Ok(renewal) if renewal.sessions.iter().any(|it| it.state.is_over()) => {
                 return client.fence();
@@ -184,7 +189,17 @@ async fn renew(client: VolumeClient, holder: String, lease: Duration) {
 
 impl VolumeWriter {
     fn new(client: VolumeClient, opened: &OpenedSession, holder: &str) -> Self {
-        let renewals = renew(client.clone(), holder.to_owned(), opened.lease);
+        Self::renewed_after(renewal_period(opened.lease), client, opened, holder)
+    }
+
+    /// `pause` comes before the first renewal.
+    fn renewed_after(
+        pause: Duration,
+        client: VolumeClient,
+        opened: &OpenedSession,
+        holder: &str,
+    ) -> Self {
+        let renewals = renew(client.clone(), holder.to_owned(), pause, opened.lease);
         let segments = (opened.segments.iter())
             .map(|(index, copysets)| (*index, Arc::new(OnceCell::from(Arc::clone(copysets)))));
         Self {
@@ -230,7 +245,9 @@ impl VolumeWriter {
         // A copyset without a quorum never answers the successor, and a salvage asks only that.
         let evidence = self.client.session.unsynced.clone();
         let client = VolumeClient::new(&opened, cluster.clone(), evidence);
-        let successor = Self::new(client, &opened, holder).with_priority(self.priority);
+        // While fences fail, sessions follow one another quickly. Only renewals bring an inquiry.
+        let successor = Self::renewed_after(Duration::ZERO, client, &opened, holder)
+            .with_priority(self.priority);
         successor.grown_to(self.geometry().size);
         Ok(successor)
     }

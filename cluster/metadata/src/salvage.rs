@@ -175,6 +175,10 @@ impl MetaState {
                 }
             }
             SalvageCommand::Ban(servers) => self.ban(&servers.0)?,
+            SalvageCommand::RestoreLayers(all) => {
+                self.require_level(Level::SPACE, "the return of a layer")?;
+                all.iter().for_each(|id| self.restore_layer(*id));
+            }
             SalvageCommand::RecordLosses(all) => all.iter().for_each(|it| self.record_loss(it)),
             SalvageCommand::Restart(all) => self.restart_copysets(all),
             SalvageCommand::Reclaim { copyset, volumes } => self.reclaim_again(*copyset, volumes),

@@ -19,6 +19,7 @@
 
 mod cancellation;
 pub mod change_progress;
+pub mod closed_sessions;
 pub mod cluster_view;
 pub mod completeness;
 mod copyset_growth;

@@ -1,6 +1,7 @@
 //! Judges what a salvage costs each volume. Pure. A volume is intact only where that is proven:
-//! by the list that its session keeps, or by its stamps.
+//! by the evidence of its sessions, or by its stamps.
 
+use super::closed_sessions::ClosedSessions;
 use super::salvage_plan::{Plan, PlannedRestart};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
@@ -20,14 +21,28 @@ pub struct Evidence {
     pub with_older: BTreeSet<CopysetId>,
 }
 
-/// The evidence of each session that has answered.
-pub type Answers = BTreeMap<(VolumeId, Epoch), Evidence>;
+/// The evidence for each volume whose session has answered. It holds for later sessions too,
+/// because copysets without a quorum acknowledge nothing.
+pub type Answers = BTreeMap<VolumeId, Evidence>;
 
-/// The sessions whose evidence a plan needs.
-pub fn sessions(state: &MetaState, plan: &Plan) -> BTreeSet<(VolumeId, Epoch)> {
+/// The volumes whose evidence a plan needs, each with the first session that can give it.
+pub fn sessions(state: &MetaState, plan: &Plan) -> BTreeMap<VolumeId, Epoch> {
     let is_hit = |id| state.copysets_with(id).iter().any(|copyset| plan.contains_key(copyset));
-    let open = state.volumes().filter(|volume| volume.session.is_some() && is_hit(volume.id));
-    open.map(|volume| (volume.id, volume.epoch)).collect()
+    let first = |volume: &Volume| match volume.session {
+        Some(_) => Some((volume.id, volume.epoch)),
+        None => Some((volume.id, volume.epoch.next()?)),
+    };
+    map_of(state.volumes().filter(|volume| is_hit(volume.id)).filter_map(first))
+}
+
+/// The clones whose flatten a survivor may lack. None of them is intact.
+pub fn doubted_flattens(state: &MetaState, plan: &Plan) -> Vec<VolumeId> {
+    let is_doubted = |clone: &&Volume| {
+        let mut hit = state.copysets_with(clone.id).into_iter().filter_map(|id| plan.get(&id));
+        hit.any(|it| matches!(it.restart.start, Start::Survivor(_)) && !has_flatten(clone, it))
+    };
+    let clones = state.owners().filter(|volume| volume.lineage.source.is_some());
+    clones.filter(is_doubted).map(|clone| clone.id).collect()
 }
 
 /// Each volume that has data in the copysets of a plan, with its loss unless it is intact.
@@ -35,6 +50,7 @@ pub fn judge(
     state: &MetaState,
     plan: &Plan,
     answers: &Answers,
+    closed: &ClosedSessions,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
     let unheard = UnheardPools::of(state, plan);
     let loss_of = |volume: &Volume| {
@@ -42,7 +58,7 @@ pub fn judge(
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
             return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
         }
-        own_loss(state, volume, plan, answers)
+        own_loss(state, volume, plan, answers.get(&volume.id), closed)
     };
     let own = map_of(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
 
@@ -99,19 +115,19 @@ fn own_loss(
     state: &MetaState,
     volume: &Volume,
     plan: &Plan,
-    answers: &Answers,
+    evidence: Option<&Evidence>,
+    closed: &ClosedSessions,
 ) -> Option<Option<Loss>> {
     let hit = Vec::from_iter(state.copysets_with(volume.id).iter().filter_map(|id| plan.get(id)));
     if hit.is_empty() {
         return None;
     }
-    let evidence = answers.get(&(volume.id, volume.epoch));
     let ranges = merged(evidence.map(|it| it.missing.clone()).unwrap_or_default());
 
     let mut loss = Loss { ranges, ..Loss::default() };
     for planned in hit {
         match planned.restart.start {
-            Start::Survivor(_) if is_proven(state, volume, planned, evidence) => continue,
+            Start::Survivor(_) if is_proven(state, volume, planned, evidence, closed) => continue,
             Start::Survivor(_) => loss.verdict = Verdict::Unknown,
             Start::Empty(_) => {}
         }
@@ -126,14 +142,20 @@ fn is_proven(
     volume: &Volume,
     planned: &PlannedRestart,
     evidence: Option<&Evidence>,
+    closed: &ClosedSessions,
 ) -> bool {
-    let (copyset, complete) = (planned.restart.copyset, planned.complete_before);
-    let has_flatten =
-        volume.stamps.flattened < complete || volume.stamps.flattened == Stamp::default();
-    let has_older =
-        volume.stamps.closed.max(state.restored_at()) < complete && !state.is_unheard(volume);
+    let (copyset, log_end) = (planned.restart.copyset, planned.log_end);
+    let is_complete = |stamp: Stamp| {
+        stamp.max(state.restored_at()) < planned.complete_before && !state.is_unheard(volume)
+    };
+    let has_older = is_complete(volume.stamps.closed)
+        || closed.of(volume).is_some_and(|last| {
+            let needs = last.needs.get(&copyset).copied().unwrap_or_default();
+            let has_earlier = needs.older.is_some() && needs.older <= log_end;
+            needs.changes <= log_end && (has_earlier || is_complete(last.earlier))
+        });
 
-    has_flatten
+    has_flatten(volume, planned)
         && match evidence {
             Some(evidence) => {
                 !evidence.unlisted.contains(&copyset)
@@ -144,6 +166,11 @@ fn is_proven(
                 has_older && is_closed && state.snapshots().rollback(volume.id).is_none()
             }
         }
+}
+
+fn has_flatten(volume: &Volume, planned: &PlannedRestart) -> bool {
+    let flattened = volume.stamps.flattened;
+    flattened < planned.complete_before || flattened == Stamp::default()
 }
 
 #[cfg(test)]

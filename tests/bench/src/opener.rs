@@ -78,8 +78,11 @@ impl Opener {
 
     /// Ends the session, so that a gateway need not wait for its lease.
     pub(crate) fn close(self) -> anyhow::Result<()> {
-        let close =
-            pb::CloseSessionRequest { volume_id: self.next.volume_id, epoch: self.next.epoch };
+        let close = pb::CloseSessionRequest {
+            volume_id: self.next.volume_id,
+            epoch: self.next.epoch,
+            needs: None,
+        };
         let asked = self.leader.ask(CALL, pb::sessions::Close, close);
         self.runtime.block_on(asked)?;
         Ok(())

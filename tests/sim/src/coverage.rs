@@ -68,12 +68,15 @@ const OWN: &[&str] = &[
     "volume.encrypted",
     "fault.crash_at_members",
     "fault.crash_at_stall",
+    "check.flatten_before_salvage",
     "verdict.intact",
     "verdict.lost",
     "verdict.unknown",
     "step.PurgeTrash",
     "step.Trim",
     "fault.drift",
+    crate::clock_steps::FORWARD,
+    crate::clock_steps::BACK,
     "fault.unsynced_page.Nothing",
     "fault.unsynced_page.All",
     "fault.unsynced_page.Pages",
@@ -127,6 +130,7 @@ pub(crate) const UNKNOWN_OBJECT: &str = "path.unknown_object";
 /// As [`OWN`], in runs with a tier.
 const OF_TIERS: &[&str] = &[
     "check.only_needed_objects",
+    "check.restore_beside",
     "check.tiered_file",
     "step.BackUp",
     "step.DeleteSnapshot",
@@ -241,7 +245,7 @@ pub(crate) fn required_of_tiers() -> impl Iterator<Item = String> {
 /// What seeds with a mirror must reach.
 pub(crate) fn required_of_mirrors() -> impl Iterator<Item = String> {
     let steps = crate::operator::sites::STEPS.iter().map(|step| format!("mirror.{step:?}"));
-    steps.chain(["fault.line", "check.point", "check.split_snapshot"].map(String::from))
+    steps.chain(["fault.line", "check.point", "check.age", "check.unknown_age", "check.split_snapshot"].map(String::from))
 }
 
 /// What seeds with tenants must reach.

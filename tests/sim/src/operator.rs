@@ -246,7 +246,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             Step::DeleteToTrash => trash.add_any(&mut volumes, &mut snapshots).await,
             Step::RestoreFromTrash => trash.take_any(&mut volumes, &mut snapshots).await,
             Step::RunOutOfSpace => ballast::take_all_space(&calls, &volumes).await,
-            Step::LoseQuorum => disasters::lose_quorum(&calls, &servers, &mut volumes).await,
+            Step::LoseQuorum => {
+                disasters::lose_quorum(&calls, &servers, &mut volumes, &mut snapshots).await
+            }
             _ => servers.raise_level().await,
         }
     });

@@ -17,6 +17,7 @@ use crate::mds_types::{
     MetaError, OpenedSession, Renewal, RenewedSession, RouteUpdate, SessionOptions, SessionState,
 };
 use crate::metrics::Metrics;
+use crate::unsynced_changes::LogNeeds;
 use cluster_pin::ClusterPin;
 use futures_util::future::BoxFuture;
 use gateway_nonce::GatewayNonce;
@@ -275,6 +276,7 @@ impl Mds {
             era: layer.era.get(),
             size_bytes: layer.size,
             segments: layer.segments.0.iter().map(segment).collect(),
+            zero_gaps: layer.zero_gaps,
         };
 
         let request = pb::TestifyRequest {
@@ -308,10 +310,13 @@ impl Mds {
         &self,
         volume: VolumeId,
         epoch: Epoch,
+        needs: Option<Vec<LogNeeds>>,
     ) -> BoxFuture<'_, Result<(), MetaError>> {
         Box::pin(async move {
             self.given_back.store(false, Ordering::Release);
-            let request = pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get() };
+            let needs = needs.map(salvage::session_needs);
+            let request =
+                pb::CloseSessionRequest { volume_id: volume.get(), epoch: epoch.get(), needs };
             self.ask("close", pb::sessions::Close, request).await?;
             self.given_back.store(true, Ordering::Release);
             Ok(())
@@ -570,6 +575,7 @@ fn described(reply: pb::OpenSessionReply) -> Result<OpenedSession, String> {
         segments: segments?,
         era: Era::new(reply.era).max(Era::FIRST),
         layers: eras::layers_of(reply.layers)?,
+        zero_gaps: reply.zero_gaps,
         key: None,
         move_record: reply.move_record.parse()?,
         kind: volume.kind.parse()?,

@@ -98,6 +98,23 @@ impl<N: Network> Session<N> {
         answer_of(&span, body?).inspect_err(|fault| self.metrics.failed(*fault))
     }
 
+    /// Executes a span of a former clone whose flatten a salvage may have lost.
+    pub(crate) async fn execute_over_zeros(
+        &self,
+        priority: SpacePriority,
+        span: Span,
+        payload: Vec<Bytes>,
+        give_up_at: Option<Instant>,
+    ) -> Result<SpanAnswer, Fault> {
+        let aim = ChunkView::Session { layered: false };
+        match self.call_nearest(priority, span, aim, payload.clone(), give_up_at).await {
+            Err(UNCOVERED) => {
+                Box::pin(self.execute_layered(priority, span, payload, give_up_at)).await
+            }
+            body => answer_of(&span, body?).inspect_err(|fault| self.metrics.failed(*fault)),
+        }
+    }
+
     /// Leaves a clone bitmap in the copyset of a write that makes none. Only clone bitmaps tell
     /// restored metadata that a volume is a clone; without any, it would come back with zeros for
     /// its layer. The clone bitmap takes no slot and needs no layer.
@@ -116,7 +133,8 @@ impl<N: Network> Session<N> {
     async fn look_at_clone(&self, span: Span, look: LayerRead) -> Result<SpanAnswer, Fault> {
         // A backup is far slower than the clone, which a worker may be flattening.
         let bottom = self.layers.last().and_then(|layer| layer.segments.copyset_of(look.chunk));
-        let mut by_cache = bottom != Some(CopysetId::WORKERS);
+        // Without layers, most writes do not pass the cache.
+        let mut by_cache = bottom != Some(CopysetId::WORKERS) && !self.layers.is_empty();
         let mut has_failed = false;
         loop {
             let own = self.own(span, ChunkView::CLONE, std::mem::take(&mut by_cache), look).await?;
@@ -239,9 +257,11 @@ impl<N: Network> Session<N> {
                 let (copyset, inside) = layer.locate(chunk)?;
                 let range = between(range.offset(), range.end().min(inside))?;
                 let chunk = ChunkId { volume: layer.volume, index: chunk };
-                Some((Span { copyset, chunk, op, range }, layer.era, below))
+                Some((Span { copyset, chunk, op, range }, layer, below))
             });
-            let Some((span, era, below)) = found else { return Ok(zeros(op, range.length())) };
+            let Some((span, &Layer { era, zero_gaps, .. }, below)) = found else {
+                return Ok(zeros(op, range.length()));
+            };
             let plain = if is_layered(below, chunk) {
                 None
             } else {
@@ -252,6 +272,7 @@ impl<N: Network> Session<N> {
                 {
                     // As in `execute_beside_layers`.
                     Err(UNCOVERED) if is_known(below, span.chunk.volume) => None,
+                    Err(UNCOVERED) if zero_gaps && below.is_empty() => None,
                     body => Some(body?),
                 }
             };

@@ -387,6 +387,7 @@ async fn a_request_that_waits_for_the_metadata_server_is_told_of_once() {
         segments: HashMap::new(),
         era: Era::FIRST,
         layers: Arc::default(),
+        zero_gaps: false,
     });
 
     let failed = volume.allocate_segment(SegmentIndex::new(3)).await;

@@ -98,6 +98,7 @@ struct SoftEvidence {
     completeness: Completeness,
     inquiry: Option<salvage::Inquiry>,
     answers: Answers,
+    closed: spline_scheduler::closed_sessions::ClosedSessions,
 }
 
 impl Cluster {

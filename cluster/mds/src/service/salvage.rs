@@ -6,11 +6,15 @@ use super::scope::own_id;
 use super::volumes::volume;
 use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
 use crate::ops::leadership::Leadership;
+use crate::ops::mirrors;
 use spline_metadata::record::salvage::{LostRange, Verdict};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
+use spline_scheduler::closed_sessions::LogNeeds;
 use spline_scheduler::salvage_verdicts::Evidence;
+use spline_types::ordered::map_of;
 use spline_types::{ChunkserverId, CopysetId, Epoch};
+use std::collections::BTreeMap;
 
 /// The verdict on a volume without a loss.
 const INTACT: &str = "intact";
@@ -63,7 +67,9 @@ async fn accept_loss(
     asked: pb::GetVolumeRequest,
 ) -> Result<pb::Volume, Refusal> {
     let name = name(&asked.name)?;
-    leadership.cluster.accept_loss(&leadership.volumes.get(&name).await?.volume).await?;
+    let row = leadership.volumes.get(&name).await?.volume;
+    mirrors::pause_for_loss(&leadership.context, &row).await?;
+    leadership.cluster.accept_loss(&row).await?;
     Ok(volume(&leadership.volumes.get(&name).await?))
 }
 
@@ -98,6 +104,14 @@ fn verdict(judged: JudgedVolume) -> pb::VolumeVerdict {
 /// The banned chunkservers, for an answer to a gateway.
 pub(super) fn banned(leadership: &Leadership) -> Vec<u32> {
     leadership.context.meta_log.peek(|state| state.banned().map(ChunkserverId::get).collect())
+}
+
+/// Reads the evidence of a session that is closed.
+pub(super) fn needs(told: pb::SessionNeeds) -> BTreeMap<CopysetId, LogNeeds> {
+    map_of(told.copysets.into_iter().map(|pb::LogNeeds { copyset, changes, older }| {
+        let (changes, older) = (changes.map(Into::into), older.map(Into::into));
+        (CopysetId::new(copyset), LogNeeds { changes, older })
+    }))
 }
 
 pub(super) fn inquiry(Inquiry { id, sessions, survivors }: Inquiry) -> pb::SalvageInquiry {

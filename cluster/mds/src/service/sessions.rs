@@ -135,7 +135,13 @@ async fn close(
     leadership: &Leadership,
     asked: pb::CloseSessionRequest,
 ) -> Result<pb::CloseSessionReply, Refusal> {
-    leadership.sessions.close(own_id(asked.volume_id)?, Epoch::new(asked.epoch)).await?;
+    let (volume, epoch) = (own_id(asked.volume_id)?, Epoch::new(asked.epoch));
+    let earlier = leadership.cluster.stamp_before((volume, epoch));
+    leadership.sessions.close(volume, epoch).await?;
+
+    if let Some((earlier, told)) = earlier.zip(asked.needs) {
+        leadership.cluster.note_close((volume, epoch), earlier, salvage::needs(told));
+    }
     Ok(pb::CloseSessionReply {})
 }
 
@@ -156,10 +162,9 @@ async fn allocate_segment(
     asked: pb::AllocateSegmentRequest,
 ) -> Result<pb::Segment, Refusal> {
     let index = SegmentIndex::new(asked.index);
-    let copysets = leadership
-        .sessions
-        .allocate(own_id(asked.volume_id)?, Epoch::new(asked.epoch), index)
-        .await?;
+    let (volume, epoch) = (own_id(asked.volume_id)?, Epoch::new(asked.epoch));
+    let copysets = leadership.sessions.allocate(volume, epoch, index).await?;
+    leadership.snapshots.await_era(volume, epoch).await?;
     Ok(pb::Segment { banned: salvage::banned(leadership), ..segment(index, &copysets) })
 }
 
@@ -275,6 +280,7 @@ pub(super) fn reply(
         revision: now.index,
         era: opened.info.volume.lineage.era.get(),
         layers: opened.layers.iter().map(super::cuts_and_readers::layer).collect(),
+        zero_gaps: opened.info.volume.has_zero_gaps(),
         wrapped_key: keys::text(opened.info.volume.attributes.encryption.key()),
         locked: false,
         move_record: opened.info.volume.attributes.move_record.to_string(),

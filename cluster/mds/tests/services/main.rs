@@ -146,7 +146,10 @@ impl Lab {
     }
 
     async fn close(&mut self, volume_id: u64, epoch: u64) {
-        self.sessions.close(pb::CloseSessionRequest { volume_id, epoch }).await.expect("closed");
+        self.sessions
+            .close(pb::CloseSessionRequest { volume_id, epoch, needs: None })
+            .await
+            .expect("closed");
     }
 
     async fn renew(&mut self, gateway: &str, volume_id: u64, epoch: u64) -> pb::RenewedSession {

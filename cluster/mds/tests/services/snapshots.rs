@@ -128,7 +128,10 @@ impl Lab {
     }
 
     async fn close(&self, pb::SessionEra { volume_id, epoch, .. }: pb::SessionEra) {
-        self.sessions().close(pb::CloseSessionRequest { volume_id, epoch }).await.unwrap();
+        self.sessions()
+            .close(pb::CloseSessionRequest { volume_id, epoch, needs: None })
+            .await
+            .unwrap();
     }
 
     fn begin(
@@ -274,6 +277,7 @@ async fn a_chain_outlives_its_volumes_and_then_goes() {
     assert_eq!(children.into_inner().volumes, ["d"]);
     let opened = lab.open("d", None).await.unwrap();
     let layer = |volume_id, size_bytes| pb::Layer {
+        zero_gaps: false,
         volume_id,
         era: 1,
         size_bytes,

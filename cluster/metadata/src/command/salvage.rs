@@ -14,6 +14,8 @@ pub enum SalvageCommand {
     Observe(Vec<ServerProgress>),
     /// Bans chunkservers for good.
     Ban(Members),
+    /// Puts the layers back below clones whose flatten a survivor may lack. Not before level 7.
+    RestoreLayers(Vec<VolumeId>),
     /// Ends the sessions of volumes that are not intact, and makes them read-only.
     RecordLosses(Vec<VolumeLoss>),
     /// Restarts copysets with one member each.

@@ -4,7 +4,7 @@
 use crate::MetaState;
 use crate::command::snapshots::{NewClone, NewVolume, Stripe};
 use crate::record::salvage::Loss;
-use crate::record::snapshots::{Layer, Lineage, SnapshotId, Source};
+use crate::record::snapshots::{Layer, Lineage, Snapshot, SnapshotId, Source};
 use crate::record::{Segment, Volume};
 use crate::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
@@ -19,6 +19,16 @@ pub struct LayerLocation {
     pub size: u64,
     /// The copysets that take turns in each of its segments.
     pub segments: Vec<(SegmentIndex, Vec<CopysetId>)>,
+    /// See [`Volume::has_zero_gaps`].
+    pub zero_gaps: bool,
+}
+
+impl Volume {
+    /// Whether a salvage may have lost its flatten. What neither it nor a layer has is zeros then,
+    /// also in its snapshots.
+    pub fn has_zero_gaps(&self) -> bool {
+        self.loss.is_some() && self.lineage.source.is_some()
+    }
 }
 
 impl MetaState {
@@ -35,6 +45,7 @@ impl MetaState {
             id: layer.id,
             size: layer.size,
             segments: layer.segments.iter().filter_map(place).collect(),
+            zero_gaps: self.owner(layer.id.volume).is_some_and(Volume::has_zero_gaps),
         }
     }
 
@@ -116,6 +127,7 @@ impl MetaState {
             let loss = Box::new(Loss { era: Era::FIRST, unopened_epoch: 0, ..loss.clone() });
             self.change_volume(id, |volume| volume.loss = Some(loss));
         }
+        self.inherit_limits(clone.layer.id.volume, id);
         self.flatten_if_deep(id, now_ms);
         Ok(id)
     }
@@ -154,6 +166,43 @@ impl MetaState {
         self.change_volume(id, |volume| volume.lineage.layered = false);
         self.stamp(id, |stamps| &mut stamps.flattened);
         self.settle(id);
+    }
+
+    /// Puts the layer back below a flattened clone and its snapshots, if that layer still exists.
+    /// Where the flatten was not lost, all is covered and the layer does no harm.
+    pub(crate) fn restore_layer(&mut self, id: VolumeId) {
+        let Some(layer) = self.owner(id).and_then(|clone| self.former_layer(clone)) else { return };
+        let room = LAYERS_MAX.checked_sub(self.chain(Some(&layer)).count());
+        if room.is_none_or(|room| self.has_clones_deeper_than(room, id)) {
+            return;
+        }
+
+        let rows = Vec::from_iter(self.snapshots.of_volume(id).map(|(id, row)| (id, row.clone())));
+        for (snapshot, row) in rows {
+            self.snapshots.put(snapshot, Snapshot { layered: true, ..row });
+        }
+        self.change_volume(id, |Volume { lineage, .. }| {
+            (lineage.layer, lineage.layered) = (Some(layer), !lineage.deleted);
+        });
+    }
+
+    fn former_layer(&self, clone: &Volume) -> Option<Layer> {
+        match (&clone.lineage.layer, &clone.lineage.source) {
+            (Some(_), _) if clone.has_lost_layer() => None,
+            (Some(layer), _) => Some(layer.clone()),
+            (None, Some(Source::Snapshot(parent))) => {
+                let layer = self.as_layer(*parent).ok()?;
+                // The parent's other segments are newer than the snapshot.
+                let is_shared = |index: &SegmentIndex| self.segment(clone.id, *index).is_some();
+                Some(Layer { segments: layer.segments.iter().filter(is_shared).collect(), ..layer })
+            }
+            (None, _) => None,
+        }
+    }
+
+    fn has_clones_deeper_than(&self, depth: usize, id: VolumeId) -> bool {
+        let mut clones = self.snapshots.children(SnapshotId::all_of(id));
+        clones.any(|clone| depth == 0 || self.has_clones_deeper_than(depth - 1, clone))
     }
 
     /// Lets a volume's layer go if nothing reads through to it any more.

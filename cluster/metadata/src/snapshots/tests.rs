@@ -157,6 +157,46 @@ impl Lab {
 }
 
 #[test]
+fn a_flattened_clone_gets_its_layer_back_for_as_long_as_that_lives() {
+    let mut lab = Lab::new();
+    let image = lab.written("image");
+    let parent = lab.cut(image, "s").unwrap();
+    let [early, late] = ["early", "late"].map(|text| lab.clone_of(parent, text).unwrap());
+    let layer = lab.state.owner(early).unwrap().lineage.layer.clone();
+    [early, late].into_iter().for_each(|clone| lab.state.flattened(clone));
+    let flat = lab.cut(early, "flat").unwrap();
+    lab.allocate(image, 1).unwrap();
+
+    lab.state.restore_layer(early);
+    let lineage = &lab.state.owner(early).unwrap().lineage;
+    assert_eq!((&lineage.layer, lineage.layered), (&layer, true));
+    assert!(lab.state.snapshots().get(flat).unwrap().layered);
+    assert!(!lab.delete(parent), "the clone needs it");
+
+    lab.state.flattened(early);
+    assert!(lab.delete(flat) && lab.delete(parent));
+    lab.state.restore_layer(late);
+    assert_eq!(lab.state.owner(late).unwrap().lineage.layer, None);
+}
+
+#[test]
+fn a_layer_does_not_come_back_below_the_longest_chain() {
+    let mut lab = Lab::new();
+    let image = lab.written("image");
+    let parent = lab.cut(image, "s").unwrap();
+    let flat = lab.clone_of(parent, "flat").unwrap();
+    lab.state.flattened(flat);
+    let mut top = flat;
+    for depth in 0..LAYERS_MAX {
+        let snapshot = lab.cut(top, "s").unwrap();
+        top = lab.clone_of(snapshot, &format!("clone{depth}")).unwrap();
+    }
+
+    lab.state.restore_layer(flat);
+    assert_eq!(lab.state.layers(lab.state.owner(top).unwrap()).count(), LAYERS_MAX);
+}
+
+#[test]
 fn an_open_voids_the_whole_cut_and_a_resize_counts() {
     let mut lab = Lab::new();
     let (a, b) = (lab.written("a"), lab.written("b"));

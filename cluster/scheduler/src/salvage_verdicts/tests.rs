@@ -1,6 +1,7 @@
 //! From reports to verdicts: one copyset on chunkservers 1 to 3, and one volume in it.
 
 use super::*;
+use crate::closed_sessions::{ClosedEvidence, LogNeeds};
 use crate::completeness::Completeness;
 use crate::salvage_plan::Planner;
 use crate::topology::{Heartbeat, ReplicaReport, Topology};
@@ -24,6 +25,7 @@ struct Lab {
     state: MetaState,
     topology: Topology,
     completeness: Completeness,
+    closed: ClosedSessions,
     revision: u64,
     now: Instant,
 }
@@ -37,8 +39,8 @@ impl Lab {
     fn new() -> Self {
         let now = Instant::now();
         let topology = Topology::new(Duration::from_secs(5), now);
-        let (state, completeness) = Default::default();
-        let mut lab = Self { state, topology, completeness, revision: 0, now };
+        let (state, completeness, closed) = Default::default();
+        let mut lab = Self { state, topology, completeness, closed, revision: 0, now };
 
         lab.apply(Command::RaiseLevel { level: Level::SALVAGE, force: false });
         for server in 1..=4 {
@@ -106,6 +108,17 @@ impl Lab {
         self.apply(Command::CloseSession { volume: VOLUME, epoch: self.volume().epoch });
     }
 
+    /// The session is closed, and tells the indexes that a survivor needs.
+    fn close_with(&mut self, changes: Option<u64>, older: Option<u64>) {
+        let earlier = self.volume().stamps.closed;
+        self.close();
+
+        let at = |index| LogPosition { term: 1, node: 1, index };
+        let needs = [(COPYSET, LogNeeds { changes: changes.map(at), older: older.map(at) })].into();
+        let closed = self.volume().stamps.closed;
+        self.closed.add(VOLUME, ClosedEvidence { earlier, closed, needs });
+    }
+
     /// A chunkserver reports a log that ends at `index`.
     fn report(&mut self, server: u32, index: u64) {
         let report = ReplicaReport {
@@ -153,8 +166,8 @@ impl Lab {
     /// The loss of the volume if only chunkserver 1 is left.
     fn loss(&mut self, evidence: Option<Evidence>) -> Option<Loss> {
         let plan = self.plan(1, 9, &[2, 3]).expect("a plan");
-        let answers = Answers::from_iter(evidence.map(|it| ((VOLUME, self.volume().epoch), it)));
-        judge(&self.state, &plan, &answers).remove(&VOLUME).expect("is judged")
+        let answers = Answers::from_iter(evidence.map(|it| (VOLUME, it)));
+        judge(&self.state, &plan, &answers, &self.closed).remove(&VOLUME).expect("is judged")
     }
 
     fn verdict(&mut self, evidence: Option<Evidence>) -> Option<Verdict> {
@@ -185,6 +198,45 @@ fn a_report_from_before_the_close_proves_nothing() {
     lab.close();
     lab.report(1, 9);
     lab.tick();
+    assert_eq!(lab.verdict(None), Some(Verdict::Unknown));
+}
+
+#[test]
+fn a_volume_that_was_closed_without_a_quorum_is_judged_by_what_its_session_has_told() {
+    let unknown = Some(Verdict::Unknown);
+    for (changes, older, verdict) in
+        [(9, Some(1), None), (10, Some(1), unknown), (9, None, unknown), (9, Some(10), unknown)]
+    {
+        let mut lab = Lab::new();
+        lab.close_with(Some(changes), older);
+        assert_eq!(lab.verdict(None), verdict, "changes={changes} older={older:?}");
+    }
+}
+
+#[test]
+fn sessions_that_reach_no_copyset_leave_a_verdict_as_it_is() {
+    for (changes, verdict) in [(9, None), (10, Some(Verdict::Unknown))] {
+        let mut lab = Lab::new();
+        lab.close_with(Some(changes), Some(1));
+        for _ in 0..2 {
+            lab.open();
+            assert_eq!(lab.verdict(Some(Evidence::default())), verdict, "changes={changes}");
+            lab.close_with(None, None);
+            assert_eq!(lab.verdict(None), verdict, "changes={changes}");
+        }
+    }
+}
+
+#[test]
+fn a_session_without_evidence_voids_that_of_earlier_ones() {
+    let mut lab = Lab::new();
+    lab.close_with(Some(9), Some(1));
+    lab.open();
+    lab.close();
+    assert_eq!(lab.verdict(None), Some(Verdict::Unknown));
+
+    lab.open();
+    lab.close_with(None, None);
     assert_eq!(lab.verdict(None), Some(Verdict::Unknown));
 }
 
@@ -261,7 +313,7 @@ fn a_copyset_that_was_rebuilt_after_the_restore_is_judged_as_usual() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(1, 0, &[2, 3, 4]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Answers::new()).remove(&VOLUME).flatten();
+    let loss = judge(&lab.state, &plan, &Answers::new(), &lab.closed).remove(&VOLUME).flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Lost));
 }
 
@@ -293,7 +345,7 @@ fn what_was_found_before_a_promotion_says_nothing_of_the_new_voter() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(4, 5, &[2, 3]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Answers::new()).remove(&VOLUME).flatten();
+    let loss = judge(&lab.state, &plan, &Answers::new(), &lab.closed).remove(&VOLUME).flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Unknown));
 }
 
@@ -314,7 +366,8 @@ fn without_a_survivor_all_chunks_are_lost() {
     let plan = lab.plan(4, 0, &[1, 2, 3]).expect("a plan");
     assert_eq!(plan[&COPYSET].restart.start, Start::Empty(ChunkserverId::new(4)));
 
-    let loss = judge(&lab.state, &plan, &Answers::new())[&VOLUME].clone().expect("a loss");
+    let loss =
+        judge(&lab.state, &plan, &Answers::new(), &lab.closed)[&VOLUME].clone().expect("a loss");
     assert_eq!(loss.verdict, Verdict::Lost);
     assert_eq!(lab.state.lost_ranges(lab.volume(), &loss), [LostRange { offset: 0, length: SIZE }]);
 }

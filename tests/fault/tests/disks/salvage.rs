@@ -230,6 +230,53 @@ fn an_nvme_host_does_not_go_on_with_a_volume_that_has_lost_its_write() -> anyhow
 }
 
 #[test]
+fn clones_whose_flatten_is_lost_read_their_parent_or_else_zeros() -> anyhow::Result<()> {
+    let mut cluster = start()?.encrypted()?;
+    let _worker = cluster.start_worker("")?;
+    let lost = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
+    Disk::create(&cluster, "image")?.close(&cluster)?;
+    // Each with the version that it has afterwards.
+    let clones = [("child", 1), ("orphan", 0)];
+    for (name, _) in clones {
+        insist(&cluster, &["snapshot", "create", &format!("image@{name}")])?;
+        insist(&cluster, &["clone", &format!("image@{name}"), name])?;
+        // Its first chunk gets a clone bitmap, in which the first block is a gap.
+        let mut clone = Disk::open(&cluster, name)?;
+        clone.client.write(1 << 16, &[7; 4096])?;
+        clone.close(&cluster)?;
+    }
+    wait_until_all_have_closed_volumes(&cluster)?;
+
+    cluster.chunkservers[0].kill9()?;
+    for (name, _) in clones {
+        insist(&cluster, &["flatten", name])?;
+        insist(&cluster, &["snapshot", "create", &format!("{name}@flat")])?;
+    }
+    insist(&cluster, &["snapshot", "rm", "image@orphan", "--yes"])?;
+    eventually("the parent to be gone", || {
+        let all = cluster.spline(&["snapshot", "ls", "image", "--all"])?;
+        Ok(list(&all).len() == 1)
+    })?;
+    cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+    cluster.chunkservers[0].start()?;
+    cluster.chunkserver_id(0)?;
+    let done = run(&cluster, &give_up(&cluster, &lost)?, &["--yes"])?;
+    let expected = json!({"child": "unknown", "image": "intact", "orphan": "unknown"});
+    ensure!(verdicts(&done) == expected, "{done}");
+
+    for (name, version) in clones {
+        cluster.spline(&["volume", "accept-loss", name])?;
+        Disk::open(&cluster, &format!("{name}@flat"))?.ensure_has(version)?;
+        let mut clone = Disk::open(&cluster, name)?;
+        clone.ensure_has(version)?;
+        clone.client.write(512, &[8; 512])?;
+        ensure!(clone.client.read(512, 512)? == [8; 512], "{name}");
+        ensure!(clone.client.read(1 << 16, 4096)? == [7; 4096], "{name}");
+    }
+    Ok(())
+}
+
+#[test]
 fn copysets_without_a_replica_begin_empty() -> anyhow::Result<()> {
     let mut cluster = start()?;
     let lost = [0, 1, 2].map(|at| cluster.chunkserver_id(at)).into_iter();

@@ -125,6 +125,28 @@ mod soak {
     }
 
     #[test]
+    fn a_closed_file_system_is_intact_although_it_was_asked_for_without_a_quorum() -> Result<()> {
+        let Fixture { mut cluster, server, a, b, .. } = Fixture::start()?;
+        shell(a.path(), "echo old >file; sync file")?;
+        [a, b].into_iter().try_for_each(Mount::unmount)?;
+        cluster.wait_until_closed("shared")?;
+        let lost = [cluster.chunkserver_id(1)?, cluster.chunkserver_id(2)?];
+        cluster.chunkservers[1..].iter_mut().try_for_each(Process::kill9)?;
+
+        ensure!(cluster.spline(&["fs", "quota", "shared"]).is_err(), "it is served");
+        wait_for_failure(&server, "must be shut out")?;
+        for id in lost {
+            spline(&cluster, &format!("cluster rm {id} --lost --force"))?;
+        }
+        let done = spline(&cluster, &format!("cluster salvage {} {} --yes", lost[0], lost[1]))?;
+        ensure!(done["volumes"][0]["verdict"] == "intact", "{done}");
+
+        let new = Mount::new(&cluster, "shared", "c", &[])?;
+        shell(new.path(), "prints old cat file")?;
+        new.unmount()
+    }
+
+    #[test]
     fn a_loss_can_be_checked_before_it_is_accepted_and_ends_old_mounts() -> Result<()> {
         let Fixture { mut cluster, mut server, a, b, .. } = Fixture::start()?;
         b.unmount()?;

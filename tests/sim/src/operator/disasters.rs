@@ -4,13 +4,15 @@
 
 use super::calls::Calls;
 use super::servers::Servers;
+use super::snapshots::Snapshots;
 use super::volumes::Volumes;
 use crate::cluster::{DATA_DIR, Node, Role};
 use crate::plan::{any, chance, draw, up_to};
-use crate::{kernel, trace};
+use crate::{coverage, kernel, trace};
 use anyhow::{Context, ensure};
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::states::ServerState;
+use spline_types::VolumeName;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -48,8 +50,46 @@ fn members(calls: &Calls, status: &ClusterStatus) -> [Member; 3] {
     [(); 3].map(|()| all.swap_remove(draw(0..all.len())))
 }
 
+/// Makes a clone, whose parent may be deleted. The model forgets all snapshots, because a salvage
+/// changes those of a volume that is not intact.
+async fn add_clone(
+    calls: &Calls,
+    volumes: &mut Volumes,
+    snapshots: &mut Snapshots,
+) -> Option<VolumeName> {
+    if !snapshots.clone_any(volumes).await {
+        return None;
+    }
+
+    for volume in Vec::from_iter(volumes.all()) {
+        for snapshot in snapshots.forget(&volume).await {
+            if chance(0.5) {
+                let delete = async || calls.mds.delete_snapshot(snapshot.name.as_str()).await;
+                calls.persist(&format!("delete {}", snapshot.name), delete).await;
+            }
+        }
+    }
+    volumes.all().last().map(|clone| clone.name.clone())
+}
+
+async fn flatten(calls: &Calls, clone: &VolumeName) {
+    let has_ended = async || {
+        let task = calls.mds.flatten(clone).await?;
+        ensure!(task.is_none(), "it still has a layer");
+        Ok(())
+    };
+    calls.persist(&format!("flatten {clone}"), has_ended).await;
+    coverage::add("check.flatten_before_salvage", 1);
+}
+
 /// Loses two or three disks, salvages, lets the disks return, and replaces them.
-pub(super) async fn lose_quorum(calls: &Calls, servers: &Servers, volumes: &mut Volumes) -> bool {
+pub(super) async fn lose_quorum(
+    calls: &Calls,
+    servers: &Servers,
+    volumes: &mut Volumes,
+    snapshots: &mut Snapshots,
+) -> bool {
+    let clone = if chance(0.4) { add_clone(calls, volumes, snapshots).await } else { None };
     if let Some(volume) = any(volumes.all()).filter(|_| chance(0.5)) {
         volumes.close(&volume).await;
     }
@@ -61,6 +101,9 @@ pub(super) async fn lose_quorum(calls: &Calls, servers: &Servers, volumes: &mut 
     let lags = chance(0.7);
     if lags {
         last.stop();
+        if let Some(clone) = clone.filter(|_| chance(0.8)) {
+            flatten(calls, &clone).await;
+        }
         sleep(up_to(PAUSE_MAX)).await;
     }
     second.stop();

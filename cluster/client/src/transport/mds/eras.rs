@@ -106,7 +106,7 @@ fn opened(reply: pb::OpenSnapshotReply) -> Result<OpenedSnapshot, String> {
 }
 
 pub(crate) fn layers_of(layers: Vec<pb::Layer>) -> Result<Arc<[Layer]>, String> {
-    let layer = |pb::Layer { volume_id, era, size_bytes: size, segments }| {
+    let layer = |pb::Layer { volume_id, era, size_bytes: size, segments, zero_gaps }| {
         if era == 0 || size > VOLUME_BYTES_MAX {
             return Err(format!("invalid layer: volume={volume_id} era={era} size={size}"));
         }
@@ -115,6 +115,7 @@ pub(crate) fn layers_of(layers: Vec<pb::Layer>) -> Result<Arc<[Layer]>, String> 
             era: Era::new(era),
             size,
             segments: segments_of(segments)?,
+            zero_gaps,
         })
     };
     layers.into_iter().map(layer).collect()

@@ -2,7 +2,7 @@
 
 use super::{Mds, session_ref};
 use crate::mds_types::MetaError;
-use crate::unsynced_changes::{Evidence, Survivor};
+use crate::unsynced_changes::{Evidence, LogNeeds, Survivor};
 use spline_rpc::mds as pb;
 use spline_types::lock::RwLock;
 use spline_types::{ChunkserverId, CopysetId, Epoch, VolumeId};
@@ -51,6 +51,16 @@ impl From<pb::SalvageInquiry> for Inquiry {
             survivors: asked.survivors.into_iter().map(survivor).collect(),
         }
     }
+}
+
+/// The evidence of a session that is closed.
+pub(super) fn session_needs(all: Vec<LogNeeds>) -> pb::SessionNeeds {
+    let told = |LogNeeds { copyset, changes, older }| pb::LogNeeds {
+        copyset: copyset.get(),
+        changes: changes.map(Into::into),
+        older: older.map(Into::into),
+    };
+    pb::SessionNeeds { copysets: all.into_iter().map(told).collect() }
 }
 
 impl Mds {

@@ -231,7 +231,7 @@ async fn a_session_is_not_lost_because_another_cluster_does_not_know_it() {
             assert!(text.contains(part), "{part}: {text}");
         }
         let error =
-            mds.close(SESSION.0, SESSION.1).await.expect_err("refusals are not taken either");
+            mds.close(SESSION.0, SESSION.1, None).await.expect_err("refusals are not taken either");
         assert!(matches!(error, MetaError::OtherCluster { .. }), "{error}");
         // The right server is found, wherever it is in the list.
         let (_right, right) = Server::start(Some("full")).await;
@@ -252,11 +252,11 @@ async fn another_cluster_is_served_once_nobody_depends_on_the_first() {
     open(&mds).await;
     // The session can not be closed, so its nebd may reconnect for it.
     server.becomes(Some("empty"));
-    mds.close(SESSION.0, SESSION.1).await.expect_err("another cluster's word");
+    mds.close(SESSION.0, SESSION.1, None).await.expect_err("another cluster's word");
     mds.leave_cluster();
     assert!(mds.cluster().is_some() && file.exists());
     server.becomes(Some("wrong"));
-    mds.close(SESSION.0, SESSION.1).await.expect("closed");
+    mds.close(SESSION.0, SESSION.1, None).await.expect("closed");
     assert!(
         file.exists(),
         "a gateway that stops closes its sessions, too, and nebds wait for the next one"

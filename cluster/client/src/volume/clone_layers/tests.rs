@@ -19,7 +19,7 @@ const LONG: Duration = Duration::from_secs(100);
 
 fn layer(volume: u64, size: u64, copyset: CopysetId) -> Layer {
     let segments = Segments([(SegmentIndex::new(0), [copyset].into())].into());
-    Layer { volume: VolumeId::new(volume), era: Era::FIRST, size, segments }
+    Layer { volume: VolumeId::new(volume), era: Era::FIRST, size, segments, zero_gaps: false }
 }
 
 impl Session<Simulated> {
@@ -306,6 +306,24 @@ async fn a_chunk_that_was_written_over_a_lost_layer_has_zeros_if_the_true_one_la
         assert_eq!(snapshot.map(Vec::from), wanted);
         assert_eq!(cluster.session(CLONE, &[without_chunks(below)]).read(4095, 2).await, wanted);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gaps_of_a_lost_flatten_are_zeros_after_a_salvage() {
+    let (cluster, clone) = clone_over(SET).await;
+    clone.write(4096, 4096, 2).await.unwrap();
+    assert_eq!(cluster.session(CLONE, &[]).read(4095, 2).await, Err(UNCOVERED));
+
+    let snapshot = Layer { zero_gaps: true, ..layer(CLONE, 1 << 20, SET) };
+    assert_eq!(cluster.session(CLONE + 1, &[snapshot]).read(4095, 2).await, Ok(vec![0, 2]));
+
+    let flat = Arc::into_inner(cluster.session(CLONE, &[])).unwrap();
+    let flat = Session { zero_gaps: true, ..flat };
+    assert_eq!(flat.read(8191, 2).await, Ok(vec![2, 0]));
+    flat.write(8192, 4096, 3).await.unwrap();
+    assert_eq!(flat.read(12287, 2).await, Ok(vec![3, 0]), "from a stale clone bitmap");
+    flat.write(512, 512, 4).await.unwrap();
+    assert_eq!(flat.read(511, 2).await, Ok(vec![0, 4]));
 }
 
 #[tokio::test(start_paused = true)]

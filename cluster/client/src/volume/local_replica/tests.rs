@@ -441,7 +441,13 @@ async fn a_snapshot_is_read_from_the_follower_after_one_answer_of_the_leader() {
 #[tokio::test(start_paused = true)]
 async fn the_clone_bitmap_of_the_follower_is_not_learned() {
     let segments = Segments([(SegmentIndex::new(0), [SET].into())].into());
-    let parent = Layer { volume: VolumeId::new(2), era: Era::FIRST, size: BYTES.into(), segments };
+    let parent = Layer {
+        volume: VolumeId::new(2),
+        era: Era::FIRST,
+        size: BYTES.into(),
+        segments,
+        zero_gaps: false,
+    };
     let mut clone = open(OnUnavailable::Wait, &[parent]).await;
     clone.state().follower_keeps_up = true;
     clone.write(block(0), 1).await.expect("writes");

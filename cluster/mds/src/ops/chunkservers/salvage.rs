@@ -1,20 +1,22 @@
 //! A salvage: copysets that have lost their quorum restart from their last replica, or empty.
 //!
 //! Called by [`crate::service`]. The steps are logged in this order, and each may be repeated: the
-//! ban, the losses of volumes, the restart of the copysets. Must never know: generated types.
+//! ban, the return of layers, the losses of volumes, the restart of the copysets. Must never know:
+//! generated types.
 
 use super::Cluster;
 use spline_metadata::MetaState;
 use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
 use spline_metadata::command::{Command, Members};
 use spline_metadata::record::Volume;
-use spline_metadata::record::salvage::{Loss, LostRange, Start, Verdict};
+use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict};
 use spline_metadata::refusal::Refusal;
+use spline_scheduler::closed_sessions::{ClosedEvidence, LogNeeds};
 use spline_scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
 use spline_scheduler::salvage_verdicts::{self, Answers, Evidence};
 use spline_scheduler::topology::{ReplicaReport, Topology};
-use spline_types::ordered::set_of;
-use spline_types::{ChunkserverId, CopysetId, Epoch, LogPosition, VolumeId};
+use spline_types::ordered::{map_of, set_of};
+use spline_types::{ChunkserverId, CopysetId, Epoch, Level, LogPosition, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -32,10 +34,24 @@ const LOSSES_AT_ONCE: usize = 8192;
 pub(crate) struct Inquiry {
     /// Random.
     pub id: u64,
-    /// The sessions that have not answered.
-    pub sessions: BTreeSet<(VolumeId, Epoch)>,
+    /// The volumes without an answer, each with the first session that can give one.
+    pub sessions: BTreeMap<VolumeId, Epoch>,
     /// The end of each survivor's log.
     pub survivors: BTreeMap<CopysetId, Option<LogPosition>>,
+}
+
+impl Inquiry {
+    fn asks(&self, (volume, epoch): (VolumeId, Epoch)) -> bool {
+        self.sessions.get(&volume).is_some_and(|first| *first <= epoch)
+    }
+}
+
+/// What the evidence says, at one moment.
+struct Judgement {
+    salvaged: Salvaged,
+    losses: BTreeMap<VolumeId, Option<Loss>>,
+    /// The clones that get their layers back.
+    flattens: Vec<VolumeId>,
 }
 
 /// What a salvage has done, or would do.
@@ -95,14 +111,14 @@ impl Cluster {
 
         self.wait_for_survivors(&planned).await?;
         let plan = self.plan(lost)?;
-        let answers = self.inquire(&plan).await;
-        let judge = |state: &MetaState| {
-            let losses = salvage_verdicts::judge(state, &plan, &answers);
-            (summary(state, &plan, &losses), losses)
-        };
-        let (salvaged, losses) = self.context.meta_log.read(judge).await?;
+        let judgement = self.inquire(&plan).await;
+        self.evidence.lock().inquiry = None;
+        let Judgement { salvaged, losses, flattens } = judgement?;
 
         if is_confirmed {
+            if !flattens.is_empty() {
+                self.log(SalvageCommand::RestoreLayers(flattens)).await?;
+            }
             self.record_losses(losses).await?;
             self.log(SalvageCommand::Restart(plan.values().map(|it| it.restart).collect())).await?;
             self.context.metrics.operator("salvage");
@@ -115,7 +131,7 @@ impl Cluster {
     pub(crate) fn inquiry_for(&self, sessions: &[(VolumeId, Epoch)]) -> Option<Inquiry> {
         let evidence = self.evidence.lock();
         let inquiry = evidence.inquiry.as_ref()?;
-        let sessions = &set_of(sessions.iter().copied()) & &inquiry.sessions;
+        let sessions = map_of(sessions.iter().copied().filter(|it| inquiry.asks(*it)));
         (!sessions.is_empty()).then(|| Inquiry {
             id: inquiry.id,
             sessions,
@@ -127,9 +143,35 @@ impl Cluster {
     pub(crate) fn answer(&self, inquiry: u64, session: (VolumeId, Epoch), answer: Evidence) {
         let evidence = &mut *self.evidence.lock();
         let asked = evidence.inquiry.as_mut().filter(|asked| asked.id == inquiry);
-        if asked.is_some_and(|asked| asked.sessions.remove(&session)) {
-            evidence.answers.insert(session, answer);
+        if let Some(asked) = asked.filter(|asked| asked.asks(session)) {
+            asked.sessions.remove(&session.0);
+            evidence.answers.insert(session.0, answer);
         }
+    }
+
+    /// The stamp of the sessions before one that is open.
+    pub(crate) fn stamp_before(&self, (volume, epoch): (VolumeId, Epoch)) -> Option<Stamp> {
+        self.context.meta_log.peek(|state| {
+            let row = state.volume(volume).filter(|it| it.epoch == epoch && state.has_salvage())?;
+            row.session.as_ref().map(|_| row.stamps.closed)
+        })
+    }
+
+    /// Keeps the evidence of a session that has just been closed. `earlier` is from
+    /// [`Self::stamp_before`].
+    pub(crate) fn note_close(
+        &self,
+        (volume, epoch): (VolumeId, Epoch),
+        earlier: Stamp,
+        mut needs: BTreeMap<CopysetId, LogNeeds>,
+    ) {
+        self.context.meta_log.peek(|state| {
+            let is_its = |it: &&Volume| it.epoch == epoch && it.session.is_none();
+            let Some(row) = state.volume(volume).filter(is_its) else { return };
+            needs.retain(|copyset, _| state.copyset(*copyset).is_some());
+            let evidence = ClosedEvidence { earlier, closed: row.stamps.closed, needs };
+            self.evidence.lock().closed.add(volume, evidence);
+        });
     }
 
     /// Lets a volume be written again.
@@ -179,8 +221,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Collects the evidence of open sessions. One that is silent for a lease gives none.
-    async fn inquire(&self, plan: &Plan) -> Answers {
+    /// Collects the evidence of open sessions, also of those that begin meanwhile, and judges. One
+    /// that is silent for a lease gives none.
+    async fn inquire(&self, plan: &Plan) -> Result<Judgement, Refusal> {
         let sessions = self.context.meta_log.peek(|state| salvage_verdicts::sessions(state, plan));
         let survivors = (plan.iter())
             .filter(|(_, it)| matches!(it.restart.start, Start::Survivor(_)))
@@ -193,19 +236,40 @@ impl Cluster {
         }
 
         let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
-        let is_awaited = || {
-            let silent = self.evidence.lock().inquiry.as_ref().map(|it| it.sessions.clone());
-            let (leases, now) = (self.context.leases(), Instant::now());
-            let is_held = |(id, epoch)| !leases.left(id, epoch, now).is_zero();
-            now < give_up_at && silent.into_iter().flatten().any(is_held)
+        let judge = |state: &MetaState| {
+            let is_over = Instant::now() >= give_up_at || !self.awaits_evidence(state);
+            is_over.then(|| self.judge(state, plan))
         };
-        while is_awaited() {
+        loop {
+            if let Some(judgement) = self.context.meta_log.read(judge).await? {
+                return Ok(judgement);
+            }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
 
-        let mut evidence = self.evidence.lock();
-        evidence.inquiry = None;
-        std::mem::take(&mut evidence.answers)
+    fn awaits_evidence(&self, state: &MetaState) -> bool {
+        let open = {
+            let evidence = self.evidence.lock();
+            let silent = evidence.inquiry.iter().flat_map(|inquiry| inquiry.sessions.keys());
+            Vec::from_iter(
+                silent.filter_map(|id| state.volume(*id).filter(|it| it.session.is_some())),
+            )
+        };
+        let (leases, now) = (self.context.leases(), Instant::now());
+        open.iter().any(|volume| !leases.left(volume.id, volume.epoch, now).is_zero())
+    }
+
+    fn judge(&self, state: &MetaState, plan: &Plan) -> Judgement {
+        let losses = {
+            let evidence = self.evidence.lock();
+            salvage_verdicts::judge(state, plan, &evidence.answers, &evidence.closed)
+        };
+        let flattens = match state.level() >= Level::SPACE {
+            true => salvage_verdicts::doubted_flattens(state, plan),
+            false => Vec::new(),
+        };
+        Judgement { salvaged: summary(state, plan, &losses), losses, flattens }
     }
 
     async fn record_losses(&self, losses: BTreeMap<VolumeId, Option<Loss>>) -> Result<(), Refusal> {

@@ -33,6 +33,7 @@ fn session(name: &str, epoch: u64) -> Arc<ClusterSession> {
         lease: Duration::from_secs(10),
         era: spline_types::Era::FIRST,
         layers: Arc::default(),
+        zero_gaps: false,
         segments: Default::default(),
     };
     let name: VolumeName = name.parse().expect("a name");
