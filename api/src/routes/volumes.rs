@@ -212,6 +212,16 @@ async fn change_volume(
     let limits = change.limits.map(NewLimits::changes).transpose()?;
     let labels = label_changes(change.labels)?;
 
+    // The size comes first, because nothing can take it back.
+    let steps = [
+        change.size_bytes.is_some(),
+        limits.is_some(),
+        !labels.is_empty(),
+        change.protected.is_some(),
+    ];
+    if steps.into_iter().filter(|is_asked| *is_asked).count() > 1 {
+        mds.check_settings(&name, limits.as_ref(), &labels, change.protected).await?;
+    }
     if let Some(size) = change.size_bytes {
         mds.resize(&name, ByteSize(size)).await?;
     }

@@ -8,8 +8,8 @@ use crate::ui::exit_status::Refusal;
 use crate::ui::output::{counted, table};
 use anyhow::Context;
 use serde_json::json;
-use spline_admin::MdsClient;
 use spline_admin::keys::Key;
+use spline_admin::{Error, MdsClient};
 use spline_keys::{KeyDir, KeyError, KeyName, WrappedKey};
 
 /// Commands on wrapping keys.
@@ -119,7 +119,15 @@ pub(crate) async fn add(
         "the key is one repeated byte, which anybody can guess; make one with openssl rand -hex \
          32 under another name, or add --force if backups need this one: key={name}"
     );
-    client.add_key(name, key.public()).await?;
+    let added = client.add_key(name, key.public()).await;
+    // The file is the only copy, so it stays unless the cluster is known to lack the key.
+    if is_new
+        && matches!(added, Err(Error::Refused { .. }))
+        && client.keys().await.is_ok_and(|all| all.iter().all(|it| it.name != name.to_string()))
+    {
+        let _ = std::fs::remove_file(dir.file(name));
+    }
+    added?;
     Ok(is_new)
 }
 

@@ -13,7 +13,7 @@ use crate::flags::BlockSizeArg;
 use crate::flags::attributes::{AttributeFlags, SelectorFlags};
 use crate::flags::size::NewSize;
 use crate::mds_connection::{self, Caller};
-use crate::ui::output::{Output, WrongUsage, ago, counted, labels, pairs, unix_ms};
+use crate::ui::output::{Output, WrongUsage, counted, labels, pairs, since_date, unix_ms};
 use crate::volume_names::warn_of_pool;
 use anyhow::Context;
 use clap::Subcommand;
@@ -106,7 +106,9 @@ pub(crate) async fn run(command: VolumeCommand, caller: &Caller) -> anyhow::Resu
             output.print(&volume, |volume| format!("{name}  labels: {}", labels(&volume.labels)))
         }
         VolumeCommand::Rename { name, new_name, force } => {
-            output.print(&client.rename(&name, &new_name, force).await?, changed)
+            let volume = client.rename(&name, &new_name, force).await?;
+            super::mirror::warn_of_rename(&client, &name, &new_name, output).await;
+            output.print(&volume, changed)
         }
         VolumeCommand::Move(_) => unreachable!("it may need no cluster, and has run above"),
         VolumeCommand::Rm(args) => remove::run(&client, args, output).await,
@@ -174,6 +176,7 @@ async fn set(
     let volume = match protected {
         Some(protected) if limits.is_empty() => client.protect(name, protected).await?,
         Some(protected) => {
+            client.check_settings(name, Some(limits), &[], Some(protected)).await?;
             client.set_limits(name, limits).await?;
             client.protect(name, protected).await.context("only the limits are set")?
         }
@@ -201,7 +204,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("protected", volume.protected.to_string()),
         ("encryption key", if volume.key.is_empty() { "none" } else { &volume.key }.to_owned()),
         ("labels", labels(&volume.labels)),
-        ("created", ago(now_ms.saturating_sub(volume.created_unix_ms))),
+        ("created", since_date(volume.created_unix_ms, now_ms)),
         ("snapshots", volume.snapshots.to_string()),
     ];
 
@@ -231,7 +234,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         Some(session) => {
             rows.push(("open by", session.gateway.clone()));
             rows.push(("epoch", session.epoch.to_string()));
-            rows.push(("open since", ago(now_ms.saturating_sub(session.since_unix_ms))));
+            rows.push(("open since", since_date(session.since_unix_ms, now_ms)));
             rows.push(("lease left", format!("{} ms", session.lease_left_ms)));
         }
     }

@@ -72,6 +72,10 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
         ensure!(!cluster.mds.get(name).await?.key.is_empty(), differs(name));
     }
 
+    if exists && !attributes.labels.is_empty() {
+        cluster.mds.check_settings(name, None, &attributes.labels, None).await?;
+    }
+
     let result = to.as_ref().or(from.is_none().then_some(name)).filter(|_| exists);
     let outcome = if let Some(result) = result
         && let Some(reader) = if_found(cluster.open(result).await)?

@@ -30,15 +30,18 @@ impl MdsClient {
         self.ensure(pb::moves::Start, request).await.map(Volume::from)
     }
 
-    /// Refuses a move of `bytes` to a new name if they do not fit. An older server refuses none.
-    pub async fn check_room_for_move(
+    /// Refuses a move to a new name if its `bytes` do not fit, or if a `source` in the cluster may
+    /// not move. An older server refuses none.
+    pub async fn check_move(
         &self,
+        source: Option<&VolumeName>,
         destination: &VolumeName,
         pool: Option<&PoolName>,
         bytes: u64,
     ) -> Result<()> {
         let (destination, pool) = (destination.to_string(), pool_field(pool));
-        let request = pb::CheckRoomRequest { destination, pool, bytes };
+        let source = source.map(ToString::to_string).unwrap_or_default();
+        let request = pb::CheckRoomRequest { destination, pool, bytes, source };
         match self.ensure(pb::moves::CheckRoom, request).await {
             Ok(_) | Err(Error::Unsupported { .. }) => Ok(()),
             Err(error) => Err(error),

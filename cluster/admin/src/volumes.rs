@@ -339,6 +339,24 @@ impl MdsClient {
         self.ensure(pb::volumes::Protect, request).await.map(Volume::from)
     }
 
+    /// Refuses settings of which one would be refused, so that a caller can set all or none. An
+    /// older server refuses none.
+    pub async fn check_settings(
+        &self,
+        name: &VolumeName,
+        limits: Option<&LimitChanges>,
+        labels: &[LabelChange],
+        protected: Option<bool>,
+    ) -> Result<()> {
+        let (name, limits) =
+            (name.to_string(), limits.map(ToString::to_string).unwrap_or_default());
+        let request = pb::CheckSettingsRequest { name, limits, labels: texts(labels), protected };
+        match self.look(pb::volumes::CheckSettings, request).await {
+            Ok(_) | Err(Error::Unsupported { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Renames a volume; with `force` even if the gateway that has it open does not respond.
     pub async fn rename(
         &self,

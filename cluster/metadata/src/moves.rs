@@ -356,6 +356,8 @@ impl MetaState {
             };
         });
 
+        // The old copy can be cloned, or become a volume of its own.
+        self.inherit_limits(new, old);
         self.task_table.move_schedules(old, new);
         if let Some(export) = self.nvme.get(old).cloned() {
             self.remove_export(old);
@@ -442,6 +444,7 @@ impl MetaState {
                 row.attributes.move_record.redirect = Some(Box::new(redirect));
                 row.session = None;
             });
+            self.inherit_imposed(source, id);
         }
     }
 

@@ -10,7 +10,7 @@ mod tests;
 use super::command::snapshots::NewVolume;
 use super::command::tenants::{Garbage, TenantChange, TenantCommand};
 use super::command::{Answer, Outcome};
-use super::record::pools::Quota;
+use super::record::pools::{Attributes, Quota};
 use super::record::tenants::{
     HEADROOM, OnlyPool, Provenance, TenantRow, TenantSettings, TenantTable,
 };
@@ -232,6 +232,33 @@ impl MetaState {
         Ok(())
     }
 
+    /// Gives the limits that an admin has imposed on a volume to another one of its tenant, which
+    /// has got its data.
+    pub(crate) fn inherit_limits(&mut self, from: VolumeId, to: VolumeId) {
+        let imposed = self.imposed_for(from, to).map(|it| it.imposed_limits);
+        let Some(imposed) = imposed.filter(VolumeLimits::is_limited) else { return };
+        self.change_volume(to, |Volume { limits, attributes, .. }| {
+            *limits = lowered(*limits, imposed);
+            attributes.imposed_limits = lowered(attributes.imposed_limits, imposed);
+        });
+    }
+
+    /// As [`Self::inherit_limits`], and the protection too, because only `to` is valid afterwards.
+    pub(crate) fn inherit_imposed(&mut self, from: VolumeId, to: VolumeId) {
+        self.inherit_limits(from, to);
+        if self.imposed_for(from, to).is_some_and(|it| it.imposed_protection) {
+            self.change_volume(to, |Volume { attributes, .. }| {
+                (attributes.protected, attributes.imposed_protection) = (true, true);
+            });
+        }
+    }
+
+    /// The attributes of `from`, if `to` inherits what is imposed in them.
+    fn imposed_for(&self, from: VolumeId, to: VolumeId) -> Option<&Attributes> {
+        let inherits = self.level() >= Level::SPACE && from.tenant() == to.tenant();
+        self.owner(from).filter(|_| inherits).map(|volume| &volume.attributes)
+    }
+
     /// The id that the next volume gets, if it is made `after` others within the same command.
     pub(super) fn next_volume_id(
         &self,
@@ -313,6 +340,17 @@ impl TenantRow {
 }
 
 impl Volume {
+    /// Refuses to end a protection that an admin has imposed.
+    pub(super) fn ensure_may_end_protection(&self) -> Result<(), Refusal> {
+        if !self.attributes.imposed_protection {
+            return Ok(());
+        }
+        Err(Refusal::denied(format!(
+            "an admin has protected the volume, and only an admin can end that: name={}",
+            self.name
+        )))
+    }
+
     /// Refuses limits that would lift those that an admin has imposed.
     pub(super) fn ensure_keeps_imposed(&self, limits: VolumeLimits) -> Result<(), Refusal> {
         fn keeps<T: Ord>(limit: Option<T>, imposed: Option<T>) -> bool {
@@ -329,6 +367,19 @@ impl Volume {
             "an admin has limited the volume, and only an admin can raise that: name={} {imposed}",
             self.name
         )))
+    }
+}
+
+/// The highest limits that exceed neither. `imposed` must limit something.
+fn lowered(limits: VolumeLimits, imposed: VolumeLimits) -> VolumeLimits {
+    fn lower<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
+        one.into_iter().chain(other).min()
+    }
+
+    VolumeLimits {
+        iops: lower(limits.iops, imposed.iops),
+        bandwidth: lower(limits.bandwidth, imposed.bandwidth),
+        burst: if limits.is_limited() { limits.burst.min(imposed.burst) } else { imposed.burst },
     }
 }
 

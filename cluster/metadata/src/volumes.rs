@@ -2,7 +2,7 @@
 
 use super::MetaState;
 use super::access::Operation;
-use super::command::pools::AttributeCommand;
+use super::command::pools::{AttributeCommand, NewSettings};
 use super::command::snapshots::NewVolume;
 use super::file_systems::ensure_servable;
 use super::moves::COPY_EPOCH_GAP;
@@ -114,6 +114,30 @@ impl MetaState {
         Ok(limits)
     }
 
+    /// Refuses settings of which one would be refused, before a caller sets one after the other.
+    ///
+    /// # Errors
+    /// As the command that sets it.
+    pub fn check_settings(&self, volume: &Volume, new: &NewSettings) -> Result<(), Refusal> {
+        let had = &volume.attributes.labels;
+        let labels = LabelChange::apply(&new.labels, had.clone()).map_err(Refusal::invalid)?;
+        let limits = match new.limits.is_empty() {
+            true => volume.limits,
+            false => self.changed_limits(volume.id, &new.limits)?,
+        };
+        if limits != volume.limits || labels != *had || new.protected == Some(true) {
+            self.permit(volume, Operation::Configure)?;
+        }
+
+        if new.are_imposed {
+            return Ok(());
+        }
+        if new.protected == Some(false) {
+            volume.ensure_may_end_protection()?;
+        }
+        if new.limits.is_empty() { Ok(()) } else { volume.ensure_keeps_imposed(limits) }
+    }
+
     pub(super) fn change_attributes(&mut self, command: &AttributeCommand) -> Outcome {
         self.require_pools("this change")?;
         match command {
@@ -123,13 +147,11 @@ impl MetaState {
             }
             AttributeCommand::LabelSnapshot(id, changes) => self.snapshots.label(*id, changes)?,
             AttributeCommand::Protect(id, protected) => {
-                let Volume { name, attributes, .. } = self.volume_mut(*id)?;
-                if attributes.imposed_protection && !protected {
-                    return Err(Refusal::denied(format!(
-                        "an admin has protected the volume, and only an admin can end that: name={name}"
-                    )));
+                let volume = self.volume_mut(*id)?;
+                if !protected {
+                    volume.ensure_may_end_protection()?;
                 }
-                attributes.protected = *protected
+                volume.attributes.protected = *protected
             }
             AttributeCommand::SetQuota(prefix, quota) => self.set_quota(prefix, *quota)?,
             AttributeCommand::AdoptFileSystem(id, epoch) => self.adopt_file_system(*id, *epoch)?,
@@ -173,7 +195,20 @@ impl MetaState {
         if completes && self.has_named_moves() {
             self.mark_complete(id);
         }
+        self.pass_imposed_on(id, record);
         Ok(())
+    }
+
+    /// The destination of a move gets the imposed limits from the start, because `--forget` makes
+    /// it usable. It gets the protection only at the switch, so that it can be given up.
+    fn pass_imposed_on(&mut self, id: VolumeId, record: &MoveRecord) {
+        if let Some(source) = record.incomplete_from().and_then(|name| self.volume_named(name)) {
+            self.inherit_limits(source.id, id);
+        }
+        if let Some(destination) = record.redirect.as_ref().and_then(|it| self.volume_named(&it.to))
+        {
+            self.inherit_imposed(id, destination.id);
+        }
     }
 
     /// The volume, if it still has the epoch on which a decision was based.

@@ -46,6 +46,7 @@ pub(crate) async fn for_start(
     names: &[String],
     again: bool,
 ) -> anyhow::Result<Vec<Invitation>> {
+    check_names(names)?;
     let known = client.hosts().await?.hosts;
     let [with_mds, others] = by_role(names, &known, again, unix_ms());
 
@@ -58,6 +59,16 @@ pub(crate) async fn for_start(
         }
     }
     Ok(invited)
+}
+
+/// Refuses a bad name before any host is invited. Hosts with other roles take another call.
+pub(super) fn check_names(names: &[String]) -> anyhow::Result<()> {
+    for name in names {
+        if let Err(why) = name.to_ascii_lowercase().parse::<spline_trust::HostName>() {
+            anyhow::bail!("{why}");
+        }
+    }
+    Ok(())
 }
 
 /// The hosts that are to get a metadata server, and the others.

@@ -129,6 +129,7 @@ pub(super) async fn run(flags: &MoveFlags, caller: &Caller) -> anyhow::Result<()
         progress: Progress::new(format!("moving {source}"), Unit::Bytes, flags.progress, output),
         rate: flags.rate,
         is_prepared: false,
+        created_id: None,
         has_copied: false,
     };
     let moved = Interrupt::catch()?.or(follower.until_done()).await.with_context(|| {
@@ -251,6 +252,8 @@ struct Follower<'a> {
     /// As last seen, because another command may change it.
     rate: Option<u64>,
     is_prepared: bool,
+    /// The destination that this command has created, while the source is known not to lead there.
+    created_id: Option<u64>,
     /// The last attempt has got as far as the copy.
     has_copied: bool,
 }
@@ -262,7 +265,11 @@ impl Follower<'_> {
         loop {
             let why = match self.attempt().await {
                 Err(error) if error.is::<TryAgain>() => format!("{error:#}"),
-                ended => return ended,
+                Err(error) => {
+                    self.delete_unused_destination().await;
+                    return Err(error);
+                }
+                moved => return moved,
             };
             if std::mem::take(&mut self.has_copied) {
                 (copies, since) = (copies + 1, Instant::now());
@@ -287,6 +294,7 @@ impl Follower<'_> {
     }
 
     async fn attempt(&mut self) -> anyhow::Result<VolumeMove> {
+        let created_id = self.created_id.take();
         let source = self.gateway.locate(self.flags.source.as_str()).await;
         let source = source.context("the gateway of this host can not open the source")?;
         if source.name == *self.destination {
@@ -303,6 +311,8 @@ impl Follower<'_> {
                 ..VolumeMove::default()
             });
         }
+
+        self.created_id = created_id;
         if !self.is_prepared {
             self.prepare(&source).await?;
             self.is_prepared = true;
@@ -332,8 +342,34 @@ impl Follower<'_> {
         }
     }
 
+    /// Deletes the destination of a move that was refused. Until a gateway claims a destination, it
+    /// passes for a valid volume.
+    async fn delete_unused_destination(&self) {
+        let (Some(id), name) = (self.created_id, self.destination) else { return };
+        let deleted = async {
+            let client = self.caller.connect().await?;
+            let is_unused = |it: &Volume| {
+                it.id == id
+                    && it.segments_allocated == 0
+                    && it.moving_from.is_empty()
+                    && it.moved_from.is_empty()
+            };
+            let Some(found) = client.find(name).await?.filter(is_unused) else { return Ok(()) };
+            if found.protected {
+                client.protect(name, false).await?;
+            }
+            client.delete(name, false, None, true).await?;
+            anyhow::Ok(())
+        };
+        if let Err(error) = deleted.await {
+            self.caller
+                .output
+                .warn(&format!("the empty volume {name} is left, delete it: {error:#}"));
+        }
+    }
+
     /// Says what stays behind, and creates a destination in the cluster.
-    async fn prepare(&self, source: &LocatedVolume) -> anyhow::Result<()> {
+    async fn prepare(&mut self, source: &LocatedVolume) -> anyhow::Result<()> {
         let (destination, output) = (self.destination, self.caller.output);
         let name = &source.name;
         if self.flags.format.is_none() {
@@ -353,6 +389,9 @@ impl Follower<'_> {
 
         if is_of_cluster(destination.as_str()) {
             return self.create(source, old.unwrap_or_default()).await;
+        }
+        if old.is_some() {
+            self.caller.connect().await?.check_move(Some(name), destination, None, 0).await?;
         }
         if old.is_some_and(|old| !old.key.is_empty()) {
             output.warn(&format!("{name} is encrypted, but {destination} will be plain"));
@@ -406,7 +445,7 @@ impl Follower<'_> {
     }
 
     /// `old` is what the cluster knows of the source.
-    async fn create(&self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
+    async fn create(&mut self, source: &LocatedVolume, old: Volume) -> anyhow::Result<()> {
         let Self { flags, destination, .. } = *self;
         let client = self.caller.connect().await?;
         let mut spec =
@@ -416,7 +455,7 @@ impl Follower<'_> {
             ensure_as_asked(&found, &spec)?;
             // A move that fills it now only gets a new rate.
             let is_open = found.session.is_some();
-            return if is_open { Ok(()) } else { self.ensure_room(source, None).await };
+            return if is_open { Ok(()) } else { self.check(source, None).await };
         }
 
         let inherited = (old.labels.iter())
@@ -426,23 +465,21 @@ impl Follower<'_> {
         let LocatedVolume { size, on_unavailable, limits, .. } = *source;
         (spec.size, spec.on_unavailable, spec.limits) =
             (Some(size), Some(on_unavailable), Some(limits));
-        self.ensure_room(source, spec.attributes.pool.as_ref()).await?;
-        client.create_for_move(destination, &spec, Some(&source.name)).await?;
+        self.check(source, spec.attributes.pool.as_ref()).await?;
+        let created = client.create_for_move(destination, &spec, Some(&source.name)).await?;
+        self.created_id = Some(created.id);
         if old.protected {
             client.protect(destination, true).await?;
         }
         Ok(())
     }
 
-    /// Refuses a copy that does not fit into the cluster.
-    async fn ensure_room(
-        &self,
-        source: &LocatedVolume,
-        pool: Option<&PoolName>,
-    ) -> anyhow::Result<()> {
+    /// Refuses a source that may not move, and a copy that does not fit into the cluster.
+    async fn check(&self, source: &LocatedVolume, pool: Option<&PoolName>) -> anyhow::Result<()> {
         let bytes = self.gateway.allocated_bytes(&source.name).await?;
         let client = self.caller.connect().await?;
-        Ok(client.check_room_for_move(self.destination, pool, bytes).await?)
+        let name = Some(&source.name).filter(|name| is_of_cluster(name.as_str()));
+        Ok(client.check_move(name, self.destination, pool, bytes).await?)
     }
 }
 

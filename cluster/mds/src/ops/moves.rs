@@ -8,8 +8,8 @@ use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
 use crate::ops::volume::{
-    VolumeInfo, attributes_of_empty, check_count, difference, no_such_volume, resolve_attributes,
-    usual_pool,
+    VolumeInfo, attributes_of_empty, check_count, check_name, difference, no_such_volume,
+    resolve_attributes, usual_pool,
 };
 use crate::ops::{gateways, room};
 use spline_metadata::MetaState;
@@ -122,15 +122,24 @@ fn require_room_in(
     }
 }
 
-/// Refuses a move of `bytes` to a new name if they do not fit.
-pub(crate) async fn check_room(
+/// Refuses a move to a new name if its source may not move, or its `bytes` do not fit.
+pub(crate) async fn check(
     leadership: &Leadership,
+    source: Option<&VolumeName>,
     destination: &VolumeName,
     asked: &Attributes,
     bytes: u64,
 ) -> Result<(), Refusal> {
     let context = &leadership.context;
     let check = |state: &MetaState| {
+        if let Some(source) = source.and_then(|name| state.volume_named(name)) {
+            state.permit(source, Operation::Move)?;
+        }
+        // Nothing is known here of a file or an image.
+        if check_name(destination).is_err() {
+            return Ok(());
+        }
+
         if let Some(found) = state.volume_named(destination) {
             return require_room_in(context, state, found, bytes);
         }

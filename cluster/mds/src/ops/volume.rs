@@ -15,7 +15,7 @@ use spline_keys::{VolumeKey, WrappedKey};
 use spline_metadata::MetaState;
 use spline_metadata::access::{Operation, State};
 use spline_metadata::command::Command;
-use spline_metadata::command::pools::{AttributeCommand, TrashCommand};
+use spline_metadata::command::pools::{AttributeCommand, NewSettings, TrashCommand};
 use spline_metadata::command::snapshots::{NewVolume, SnapshotCommand, SnapshotDisposal};
 use spline_metadata::command::tenants::TenantCommand;
 use spline_metadata::record::Volume;
@@ -399,6 +399,29 @@ impl Volumes {
         };
         self.context.meta_log.propose(command).await?;
         self.get_by_id(volume.id).await
+    }
+
+    /// Refuses what [`Self::set_limits`] or [`Self::set_attributes`] would, and changes nothing.
+    pub(crate) async fn check_settings(
+        &self,
+        name: &VolumeName,
+        limits: LimitChanges,
+        labels: Vec<LabelChange>,
+        protected: Option<bool>,
+        author: Author,
+    ) -> Result<(), Refusal> {
+        if !labels.is_empty() || protected.is_some() {
+            let what = if labels.is_empty() { "protection" } else { "a label" };
+            self.context.may_use_pools(what).await?;
+        }
+        if !limits.is_empty() {
+            self.may_limit().await?;
+        }
+
+        let volume = self.get(name).await?.volume;
+        let are_imposed = author.imposes_on(volume.id);
+        let new = NewSettings { limits, labels, protected, are_imposed };
+        self.context.meta_log.peek(|state| state.check_settings(&volume, &new))
     }
 
     /// Makes a closed volume a file system, unless it is one.

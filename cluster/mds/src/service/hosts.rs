@@ -91,15 +91,17 @@ async fn add(call: &Call, asked: pb::AddHostsRequest) -> Result<pb::AddHostsRepl
     require_known(&call.origin)?;
     let roles = Roles::from_iter(parse_all::<Role>(&asked.roles)?);
     let names = parse_all(&asked.names)?;
-    let is_allowed = !asked.all && roles == [Role::Gateway].into();
     let signed = context.meta_log.peek(signed_role)?;
     let own =
         signed.and_then(|role| if let Role::Tenant(it) = role { Some(it.name) } else { None });
     let tenant = super::optional(&asked.tenant)?.or(own);
+    // Without roles, a tenant's host runs only a gateway, but any other host gets disks too.
+    let is_gateway = roles == [Role::Gateway].into() || (roles.is_empty() && own.is_some());
+    let is_allowed = !asked.all && is_gateway;
     ensure_signer_may(
         &names,
         is_allowed && tenant == own,
-        "name the hosts, and the role gateway alone",
+        "name the hosts, and the role gateway alone: --only gateway",
     )?;
 
     if tenant.is_some() && asked.all {

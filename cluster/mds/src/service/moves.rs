@@ -1,9 +1,9 @@
 //! The service `Moves`: moves within the cluster that keep the volume's name, and room for others.
 
 use super::routes::Routes;
-use super::scope::own_id;
+use super::scope::{move_destination, own_id};
 use super::volumes::volume;
-use super::{attributes, name};
+use super::{attributes, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::moves::{self, SessionId};
 use spline_metadata::refusal::Refusal;
@@ -38,8 +38,10 @@ async fn check_room(
     leadership: &Leadership,
     asked: pb::CheckRoomRequest,
 ) -> Result<pb::CheckRoomReply, Refusal> {
-    let (destination, wanted) = (name(&asked.destination)?, attributes(&asked.pool, &[], false)?);
-    moves::check_room(leadership, &destination, &wanted, asked.bytes).await?;
+    let (source, destination) =
+        (optional_name(&asked.source)?, move_destination(&asked.destination)?);
+    let wanted = attributes(&asked.pool, &[], false)?;
+    moves::check(leadership, source.as_ref(), &destination, &wanted, asked.bytes).await?;
     Ok(pb::CheckRoomReply {})
 }
 

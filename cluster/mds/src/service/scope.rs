@@ -95,6 +95,16 @@ pub(super) fn move_source(text: &str) -> Result<Option<VolumeName>, Refusal> {
     }
 }
 
+/// Reads the destination of a move. That of a tenant is neither a file nor an image of Ceph.
+pub(super) fn move_destination(text: &str) -> Result<VolumeName, Refusal> {
+    let destination = parsed(text)?;
+    match check_name(&destination) {
+        Ok(()) => name(text),
+        Err(_) if token::tenant().is_some() => Err(move_out_of_tenant()),
+        Err(_) => Ok(destination),
+    }
+}
+
 /// Refuses a tenant's host a record that newly names a foreign end of a move. A destination blocks
 /// its source, and the gateways of the operator follow a redirect.
 pub(super) fn ensure_own_move(previous: &MoveRecord, record: &MoveRecord) -> Result<(), Refusal> {
@@ -111,8 +121,12 @@ pub(super) fn ensure_own_move(previous: &MoveRecord, record: &MoveRecord) -> Res
     if token::tenant().is_none() || names.all(|it| token::covers(it.as_str())) {
         return Ok(());
     }
-    Err(Refusal::denied(
+    Err(move_out_of_tenant())
+}
+
+fn move_out_of_tenant() -> Refusal {
+    Refusal::denied(
         "the host of a tenant may move volumes only into that tenant; use spline volume save to \
          copy one out",
-    ))
+    )
 }

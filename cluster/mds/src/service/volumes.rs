@@ -28,6 +28,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::volumes::SetLimits, set_limits)
         .route(pb::volumes::Label, label)
         .route(pb::volumes::Protect, protect)
+        .route(pb::volumes::CheckSettings, check_settings)
         .route(pb::volumes::Delete, delete)
 }
 
@@ -119,6 +120,16 @@ async fn protect(
 ) -> Result<pb::Volume, Refusal> {
     let (name, command) = (name(&asked.name)?, |id| AttributeCommand::Protect(id, asked.protected));
     Ok(volume(&leadership.volumes.set_attributes(&name, "protection", author(), command).await?))
+}
+
+async fn check_settings(
+    leadership: &Leadership,
+    asked: pb::CheckSettingsRequest,
+) -> Result<pb::CheckSettingsReply, Refusal> {
+    let (name, labels) = (name(&asked.name)?, label_list(&asked.labels)?);
+    let limits = asked.limits.parse().map_err(Refusal::invalid)?;
+    leadership.volumes.check_settings(&name, limits, labels, asked.protected, author()).await?;
+    Ok(pb::CheckSettingsReply {})
 }
 
 async fn delete(

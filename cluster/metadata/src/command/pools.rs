@@ -113,3 +113,16 @@ pub enum AttributeCommand {
         record: MoveRecord,
     },
 }
+
+/// What several commands are about to set on a volume. It is only checked, and never logged.
+#[derive(Debug)]
+pub struct NewSettings {
+    /// May be empty.
+    pub limits: spline_types::LimitChanges,
+    /// May be empty.
+    pub labels: Vec<LabelChange>,
+    /// `None` leaves it as it is.
+    pub protected: Option<bool>,
+    /// An admin sets them on a tenant's volume.
+    pub are_imposed: bool,
+}

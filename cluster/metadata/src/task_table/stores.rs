@@ -133,7 +133,8 @@ impl TaskTable {
 impl MetaState {
     /// The volume that needs a pin, for its content or a snapshot. It may be deleted.
     pub fn user_of(&self, pin: &Pin) -> Option<&Volume> {
-        self.snapshots.children(SnapshotId::all_of(pin.layer)).find_map(|clone| self.owner(clone))
+        let mut clones = self.snapshots.children(SnapshotId::all_of(pin.layer));
+        clones.find_map(|clone| self.owner(clone)).or_else(|| self.cold_reader_of(pin.layer))
     }
 
     /// Finds the store on which work depends. A flatten depends on that of the backup below its
@@ -291,8 +292,11 @@ impl MetaState {
         let tier = clone.attributes.tier.as_deref();
         tier.map(|tier| self.ensure_folder_free(&tier.settings)).transpose()?;
         let volume = self.create_clone(&clone)?;
+        if pin.backup.cluster == self.cluster() {
+            self.inherit_limits(pin.backup.volume, volume);
+        }
         if let Some(tier) = tier {
-            self.put_tier(volume, Some(tier.clone()));
+            self.put_tier(volume, Some(tier.clone().over_layer(clone.layer.id.volume)));
         }
         self.task_table.put(id, Row::Pin(Pin { layer: clone.layer.id.volume, ..pin }));
         if !lazy {

@@ -2,8 +2,12 @@
 
 use super::*;
 use crate::command::Command;
+use crate::command::moves::{MoveCommand, Switch};
+use crate::command::pools::NewSettings;
 use crate::command::recovery::{Step, VolumeData};
-use crate::moves::lab::create_volume;
+use crate::command::snapshots::{NewClone, SnapshotCommand};
+use crate::moves::lab::{Lab, SIZE, create_volume};
+use crate::record::snapshots::{SnapshotId, Source};
 use crate::refusal::RefusalKind;
 use serde_json::{Value, json};
 use spline_trust::{Authority, TenantTerms};
@@ -102,6 +106,97 @@ fn a_tenant_lowers_imposed_limits_but_does_not_lift_them() {
     ] {
         let set = Command::SetLimits { volume, changes: changes.parse().expect("changes") };
         assert_eq!(state.apply(&set).is_ok(), is_allowed, "{changes}");
+    }
+}
+
+/// `acme/a`, which an admin has limited and protected.
+fn with_imposed(level: Level) -> Lab {
+    let mut state = cluster(level, &[]);
+    add(&mut state, "acme", None).expect("added");
+    let id = create(&mut state, "acme/a").expect("created").get();
+    for imposed in
+        [json!({"impose_limits": [id, "iops=500"]}), json!({"impose_protection": [id, true]})]
+    {
+        apply(&mut state, json!({"tenants": imposed})).expect("imposed");
+    }
+    Lab(state)
+}
+
+/// The limit of requests that the tenant can not lift, and whether it can not end the protection.
+fn imposed_on(volume: &Volume) -> (Option<u32>, bool) {
+    let is_bound = volume.ensure_keeps_imposed(VolumeLimits::NONE).is_err();
+    let is_protected = volume.attributes.protected && volume.ensure_may_end_protection().is_err();
+    (volume.limits.iops.filter(|_| is_bound), is_protected)
+}
+
+#[test]
+fn the_destination_of_a_move_gets_what_is_imposed_from_level_7_on() {
+    const REDIRECT: &str = "1 to=acme/b id=8 since=1 epoch=1 next=1 block_size=512 \
+                            volatile_cache=false rotational=false discard_bytes=0";
+    for (level, iops) in [(Level::SPACE, Some(500)), (Level::TENANTS, None)] {
+        let mut lab = with_imposed(level);
+        lab.create("acme/b");
+        let (source, destination) = (lab.open("acme/a"), lab.open("acme/b"));
+
+        lab.record(&destination, "1 from=acme/a id=8 complete=false").expect("is claimed");
+        assert_eq!(imposed_on(&lab.row("acme/b")), (iops, false));
+        lab.record(&source, REDIRECT).expect("switches");
+        assert_eq!(imposed_on(&lab.row("acme/b")), (iops, iops.is_some()));
+    }
+}
+
+#[test]
+fn a_clone_gets_the_imposed_limits() {
+    let mut lab = with_imposed(Level::SPACE);
+    let source = lab.row("acme/a");
+    lab.snapshot(&source, "s").expect("is made");
+    let snapshot = SnapshotId { volume: source.id, era: source.lineage.era };
+
+    lab.must(Command::Snapshots(SnapshotCommand::Clone(NewClone {
+        name: "acme/b".parse().expect("a name"),
+        size: SIZE,
+        block_size: source.block_size,
+        on_unavailable: source.on_unavailable,
+        source: Source::Snapshot(snapshot),
+        layer: lab.0.as_layer(snapshot).expect("a layer"),
+        places: Vec::new(),
+        attributes: Attributes::default(),
+        now_ms: 1,
+    })));
+    assert_eq!(imposed_on(&lab.row("acme/b")), (Some(500), false));
+}
+
+#[test]
+fn the_old_copy_of_a_move_keeps_the_imposed_limits() {
+    let mut lab = with_imposed(Level::SPACE);
+    lab.begin(&lab.row("acme/a")).expect("begins");
+    let source = lab.open("acme/a");
+    let copy = lab.0.move_of(source.id).expect("moves").copy.name.to_string();
+    let copy = lab.open(&copy);
+
+    lab.must(Command::Moves(MoveCommand::Switch(Switch {
+        copy: copy.id,
+        copy_epoch: copy.epoch,
+        source_epoch: source.epoch,
+        now_ms: 1,
+        expires_ms: Some(2),
+    })));
+    assert_eq!(imposed_on(&lab.row("acme/a")), (Some(500), true));
+    assert_eq!(lab.0.owner(source.id).map(imposed_on), Some((Some(500), false)));
+}
+
+#[test]
+fn settings_are_checked_together() {
+    let lab = with_imposed(Level::SPACE);
+    for (limits, protected, are_imposed, is_allowed) in [
+        ("iops=400", Some(true), false, true),
+        ("iops=400", Some(false), false, false),
+        ("iops=600", None, false, false),
+        ("iops=600", Some(false), true, true),
+    ] {
+        let limits = limits.parse().expect("limits");
+        let new = NewSettings { limits, labels: Vec::new(), protected, are_imposed };
+        assert_eq!(lab.0.check_settings(&lab.row("acme/a"), &new).is_ok(), is_allowed, "{new:?}");
     }
 }
 

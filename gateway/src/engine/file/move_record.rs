@@ -93,13 +93,24 @@ pub(super) fn write(file: &OwnedFd, path: &Path, record: &MoveRecord) -> Result<
         fsync(file)
     };
 
-    store().map_err(|error| {
-        OpenError::NotFound(format!(
-            "can not record a move, which needs a regular file on a file system with extended \
-             attributes: path={} error={error}",
-            path.display()
-        ))
-    })
+    store().map_err(|error| not_recorded(path, error))
+}
+
+/// Refuses a file that is yet to be created, if its file system has no extended attributes.
+pub(super) fn ensure_supported(path: &Path) -> Result<(), OpenError> {
+    let mut bytes = [0; BYTES_MAX];
+    match rustix::fs::getxattr(path.parent().unwrap_or(path), ATTRIBUTE, &mut bytes[..]) {
+        Err(Errno::NOTSUP) => Err(not_recorded(path, Errno::NOTSUP)),
+        _ => Ok(()),
+    }
+}
+
+fn not_recorded(path: &Path, error: Errno) -> OpenError {
+    OpenError::NotFound(format!(
+        "can not record a move, which needs a regular file on a file system with extended \
+         attributes: path={} error={error}",
+        path.display()
+    ))
 }
 
 /// Lets the owner write a file again that has moved.

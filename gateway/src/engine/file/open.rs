@@ -166,8 +166,12 @@ impl Files {
         content.ensure_not_moved(identity, &record)
     }
 
-    /// Creates a sparse file, unless one with a size exists. Blocks.
+    /// Creates a sparse file for a move, unless one with a size exists. Blocks.
     pub(crate) fn create(&self, path: &Path, bytes: u64) -> Result<(), OpenError> {
+        if !path.exists() {
+            move_record::ensure_supported(path)?;
+        }
+
         let create = || {
             if self.resolve(path, OFlags::PATH).and_then(fstat).is_ok_and(|it| it.st_size > 0) {
                 return Ok(());

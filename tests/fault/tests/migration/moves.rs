@@ -218,6 +218,20 @@ fn the_old_name_takes_no_settings_and_its_guest_can_migrate() -> anyhow::Result<
     workload::verify(&migrated.socket, "a", &mut history)
 }
 
+#[test]
+fn a_refused_move_leaves_no_destination() -> anyhow::Result<()> {
+    let rig = with_cluster()?;
+    let cluster = rig.as_cluster();
+    let export = cluster.serve("a", &EXPORT_BYTES.to_string())?;
+    loaded(&export)?.finish()?;
+    cluster.spline(&["volume", "set", "a", "protected=true"])?;
+    moves::run(&rig, &format!("a {} {SLOWLY} --no-wait", file(&rig, "b")))?;
+
+    // Only the gateway knows of the first move, and it is asked last.
+    refused(&rig, "a c", "is being moved")?;
+    ensure_refused(cluster, &["volume", "info", "c"], "no such volume")
+}
+
 mod system {
     use super::*;
     use spline_harness::Ceph;

@@ -5,6 +5,9 @@
 //! contain. So a guest never sees another volume's bytes or stale ones, nothing is lost that no
 //! command was meant to delete, and every guest goes on writing.
 //!
+//! A refused command must leave the listings as they were, and no command of a tenant may shed what
+//! an admin has imposed.
+//!
 //! On small disks, commands may be refused for space and guests may get ENOSPC. The rest holds as
 //! before, and deleting always makes the cluster healthy and writable again.
 //!
@@ -12,6 +15,7 @@
 //! the choices of a run, but not its timing. `SPLINE_SOAK_SECONDS` makes it longer.
 
 mod guest;
+mod listings;
 mod model;
 mod site;
 mod standby;

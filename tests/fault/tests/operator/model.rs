@@ -8,6 +8,9 @@ use std::sync::{Arc, MutexGuard};
 
 pub(crate) const BLOCKS: usize = 8;
 const PUBLIC: &str = "public/";
+const TENANT: &str = "t/";
+/// The limit that admins set. The tenant sets lower ones.
+pub(crate) const IMPOSED_IOPS: u64 = 5000;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) struct Content {
@@ -42,16 +45,24 @@ pub(crate) struct Volume {
     pub(crate) has_moved: bool,
     /// The prefix of its tenant, which it keeps for ever.
     pub(crate) owner: &'static str,
+    pub(crate) imposed: Imposed,
+}
+
+/// What an admin has set on a volume of the tenant, or on the volume that it comes from.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Imposed {
+    pub(crate) is_limited: bool,
+    pub(crate) is_protected: bool,
 }
 
 /// The prefix of the tenant that a name belongs to.
 pub(crate) fn owner_of(name: &str) -> &'static str {
-    ["t/", PUBLIC].into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or_default()
+    [TENANT, PUBLIC].into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or_default()
 }
 
 impl Volume {
     fn new(name: &str, disk: Disk) -> Self {
-        Self { disk, has_moved: false, owner: owner_of(name) }
+        Self { disk, has_moved: false, owner: owner_of(name), imposed: Imposed::default() }
     }
 }
 
@@ -105,6 +116,15 @@ impl Model {
                 let volume = self.volumes.remove(name);
                 self.trash.extend(done.id.zip(volume).filter(|_| !done.words.contains(&"--purge")));
             }
+            // The tenant sets two things at once, so these are an admin's.
+            ["volume", "set", name, setting] => {
+                if let Some(volume) = self.volumes.get_mut(name).filter(|it| it.owner == TENANT) {
+                    match setting.split_once('=') {
+                        Some(("protected", is)) => volume.imposed.is_protected = is == "true",
+                        _ => volume.imposed.is_limited = true,
+                    }
+                }
+            }
             ["trash", "restore", "--id", id, "--as", name] => {
                 let volume = self.trash.remove(&id.parse()?).context("it should not be there")?;
                 self.add(name, volume)?;
@@ -130,11 +150,14 @@ impl Model {
             }
             ["tenant", "rm", _] => {
                 let mut all = self.volumes.values().chain(self.trash.values());
-                ensure!(all.all(|it| it.owner != "t/"), "a tenant was removed with its volumes");
+                ensure!(all.all(|it| it.owner != TENANT), "a tenant was removed with its volumes");
             }
             // A repeated clone or restore changes nothing.
             ["clone", source, name] if !self.volumes.contains_key(name) => {
-                self.add(name, Volume::new(name, Disk::with(self.source(source, done)?)))?
+                let mut clone = Volume::new(name, Disk::with(self.source(source, done)?));
+                clone.imposed.is_limited =
+                    self.volumes.get(source).is_some_and(|it| it.imposed.is_limited);
+                self.add(name, clone)?
             }
             ["backup", "restore", id, name, ..] if !self.volumes.contains_key(name) => {
                 let content = *self.backups.get(id).context("no backup")?;
@@ -165,9 +188,12 @@ impl Model {
         }
 
         if has_switched {
+            let valid = self.volumes.values().find(|it| it.disk.is(&disk) && !it.has_moved);
+            let imposed =
+                valid.filter(|_| owner_of(to) == TENANT).map(|it| it.imposed).unwrap_or_default();
             let same = self.volumes.values_mut().filter(|it| it.disk.is(&disk));
             same.for_each(|it| it.has_moved = true);
-            self.volumes.insert(to.to_owned(), Volume::new(to, disk));
+            self.volumes.insert(to.to_owned(), Volume { imposed, ..Volume::new(to, disk) });
         }
         Ok(())
     }

@@ -79,8 +79,19 @@ impl Site {
 
     /// Runs `spline` on a host.
     pub(crate) fn spline(&self, host: usize, words: &[&str]) -> anyhow::Result<Said> {
+        self.spline_as(None, host, words)
+    }
+
+    /// Likewise with a token.
+    pub(crate) fn spline_as(
+        &self,
+        token: Option<&str>,
+        host: usize,
+        words: &[&str],
+    ) -> anyhow::Result<Said> {
         let host = &self.hosts[host];
         let mut command = Command::new("timeout");
+        command.envs(token.map(|token| ("SPLINE_TOKEN", token)));
         command
             .args(["--foreground", LIMIT])
             .arg(binaries::find("spline")?)

@@ -1,8 +1,10 @@
 //! What the operator does.
 
 mod space;
+mod tenant;
 
 use crate::guest::{Address, Guest, verify};
+use crate::listings::Listings;
 use crate::model::{Content, Disk, Done, Model, owner_of};
 use crate::site::{Disks, ROOMY, Said, Site};
 use crate::standby::{FORBIDDEN, MIRROR, Standby};
@@ -27,7 +29,7 @@ const STORY_LINES: usize = 60;
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 27] = [
+const STEPS: [(u32, Step); 28] = [
     (8, Operator::create),
     (12, Operator::start_guest),
     (8, Operator::mount),
@@ -49,6 +51,7 @@ const STEPS: [(u32, Step); 27] = [
     (2, Operator::restore_backup),
     (1, Operator::rotate),
     (2, Operator::change_tenant),
+    (6, Operator::act_as_tenant),
     (4, Operator::add_mirror),
     (3, Operator::use_standby),
     (1, Operator::change_sites),
@@ -68,6 +71,8 @@ pub(crate) struct Operator {
     random: StdRng,
     /// Makes the names of snapshots and keys.
     count: u64,
+    /// The tenant's, while the commands are its own.
+    token: Option<String>,
     story: Vec<String>,
     /// How often each kind of command has succeeded.
     successes: BTreeMap<String, u64>,
@@ -75,11 +80,23 @@ pub(crate) struct Operator {
 
 impl Operator {
     pub(crate) fn start(seed: u64, disks: Disks) -> anyhow::Result<Self> {
-        let (guests, model, story, successes) = Default::default();
+        let (guests, model, token, story, successes) = Default::default();
         let (site, random) = (Site::start(disks)?, StdRng::seed_from_u64(seed));
         let (standby, mirrored) = (Standby::start(&site)?, None);
         let (space, count) = (Space::new(disks), 0);
-        Ok(Self { guests, standby, mirrored, site, model, space, random, count, story, successes })
+        Ok(Self {
+            guests,
+            standby,
+            mirrored,
+            site,
+            model,
+            space,
+            random,
+            count,
+            token,
+            story,
+            successes,
+        })
     }
 
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
@@ -164,11 +181,16 @@ impl Operator {
             _ => None,
         };
 
+        // A promotion goes on after its command has given up.
+        let is_compared = !line.starts_with("mirror promote");
+        let before = if is_compared { Listings::around(&self.site, host, &words)? } else { None };
+
         // Its guest rests, so that the model knows what is copied.
         let disk = copied.and_then(|name| self.model.volumes.get(name)).map(|it| it.disk.clone());
         let content = disk.as_ref().map(|disk| disk.lock());
-        self.story.push(format!("host {host}: spline {line}"));
-        let said = self.site.spline(host, &words)?;
+        let who = if self.token.is_some() { "the tenant on host" } else { "host" };
+        self.story.push(format!("{who} {host}: spline {line}"));
+        let said = self.site.spline_as(self.token.as_deref(), host, &words)?;
         let (content, id) = (content.map(|it| *it), id.and_then(|it| it["id"].as_u64()));
 
         match &said {
@@ -183,9 +205,15 @@ impl Operator {
             }
             Err(why) => {
                 self.space.note_refusal(why);
-                self.story.last_mut().iter_mut().for_each(|it| **it += &format!("\n    {why}"))
+                self.story.last_mut().iter_mut().for_each(|it| **it += &format!("\n    {why}"));
+                if let Some(before) = before
+                    && let Some(after) = Listings::around(&self.site, host, &words)?
+                {
+                    before.ensure_kept(&after, why)?;
+                }
             }
         }
+        self.token.iter().try_for_each(|token| self.ensure_imposed(token))?;
         Ok(said)
     }
 
@@ -609,6 +637,7 @@ impl Operator {
         if self.run(0, &format!("mirror add {MIRROR} {name} --to b --every 2s"))?.is_ok() {
             ensure!(!volume.has_moved, "the stale copy of {name} is mirrored");
             self.mirrored = Some(volume.disk);
+            ensure!(!self.move_from(&name)?, "a mirrored volume has moved");
         }
         ensure!(self.mirrored.is_some() || self.site.cluster.mirror(MIRROR).is_err(), "no standby");
         Ok(())

@@ -74,6 +74,15 @@ fn a_tenant_uses_every_feature_from_its_own_host() -> Result<()> {
         ensure_error(node.spline("volume set acme/web iops=501"), "an admin has limited")?;
         ensure_error(node.spline("volume set acme/web protected=false"), "an admin has protected")?;
         node.spline("volume set acme/web iops=400")?;
+        ensure_error(node.spline("volume set acme/web iops=300 protected=false"), "an admin has")?;
+        ensure!(node.spline("volume info acme/web")?["limits"]["iops"] == 400, "it is half done");
+        let file = cluster.dir().join("out.img");
+        let out = format!("volume move acme/web file:{}", file.display());
+        ensure_error(node.spline(&out), "only into that tenant")?;
+
+        let signer = cluster.add_token("nodes --role signer --tenant acme")?;
+        node.run(&signer, "host add acme-4")?;
+        node.run(&signer, "host add acme-5 --tenant acme --start")?;
         ensure_error(
             cluster.spline(&words("host add acme-1 --role worker")),
             "belongs to a tenant",
