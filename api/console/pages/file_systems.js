@@ -32,11 +32,11 @@ const State = ({ state, obstacle }) => html`
 
 const used = ({ usage }) => (usage ? `${bytes(usage.used_bytes)} in ${count(usage.files)} files` : none);
 
-const MODES = { leaving: "ending: its data comes back", off: "off: the volume has all data" };
+const MODES = { leaving: "ending: its data comes back", off: "off: the volume has all data", in_backup: "read from its backup" };
 
-const tierRows = ({ store, mode, after_seconds, foreign, usage, obstacle }) => [
+const tierRows = ({ store, mode, after_seconds, foreign, from_backup, usage, obstacle }) => [
   ["Tier", html`${store}, ${MODES[mode] ?? `after ${duration(after_seconds)}`}
-    ${foreign && html`<p class="notice warn">Its objects belong to the original, which may delete them.</p>`}
+    ${foreign && !from_backup && html`<p class="notice warn">Its objects belong to the original, which may delete them.</p>`}
     ${obstacle && html`<p class="notice warn">${prose(obstacle)}</p>`}`],
   usage && ["Hot", bytes(usage.hot_bytes)],
   usage && ["Cold", bytes(usage.cold_bytes)],

@@ -16,7 +16,7 @@ const COLUMNS = [
   ["State", (row) => html`<${State} mirror=${row} />`],
   ["This site is", (row) => row.role],
   ["Other site", (row) => row.site],
-  ["Recovery point", (row) => (row.point_age_ms === null ? none : `${duration(Math.ceil(row.point_age_ms / 1000))} ago`), "number"],
+  ["Recovery point", (row) => (row.point_age_ms === null ? (row.point_unix_ms === null ? none : "age unknown") : `${duration(Math.ceil(row.point_age_ms / 1000))} ago`), "number"],
   ["Unsent", (row) => bytes(row.unsent_bytes), "number"],
   ["Volumes", (row) => row.volumes.map((name, at) => html`${at > 0 && ", "}<a href=${volumeHash(name)}>${name}</a>`)],
 ];

@@ -12,6 +12,8 @@ mod tier;
 mod virtiofs;
 mod walk;
 
+pub(super) use tier::follow_restore;
+
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::{Global, KeyDirFlag, value};
 use crate::mds_connection;

@@ -176,6 +176,7 @@ pub(crate) async fn run(command: HostCommand, caller: &Caller) -> anyhow::Result
             let wanted = |had: &[String]| {
                 if roles.is_empty() { only.clone() } else { with_further(had, &roles) }
             };
+            invitation::check_names(&names)?;
             let mut by_roles = BTreeMap::from_iter(all.then(|| (wanted(&[]), Vec::new())));
             for name in names {
                 let had = known.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
@@ -188,6 +189,10 @@ pub(crate) async fn run(command: HostCommand, caller: &Caller) -> anyhow::Result
                 );
                 by_roles.entry(wanted(had.map_or(&[], |host| &host.roles))).or_default().push(name);
             }
+
+            // A further role for a host that only mounts is refused before another is invited.
+            let mut by_roles = Vec::from_iter(by_roles);
+            by_roles.sort_by_key(|(roles, _)| !roles.iter().any(|role| role.starts_with(MOUNT)));
 
             let mut invited = Vec::new();
             for (roles, names) in by_roles {

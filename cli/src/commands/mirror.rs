@@ -181,6 +181,9 @@ pub(super) async fn summary(client: &MdsClient) -> Option<String> {
     let oldest = all.iter().max_by_key(|mirror| mirror.point_age_ms.unwrap_or(u64::MAX))?;
     let age = match oldest.point_age_ms {
         Some(age) => format!("the oldest recovery point is that of {}, {}", oldest.name, ago(age)),
+        None if oldest.point_unix_ms.is_some() => {
+            format!("the recovery point of {} has an unknown age", oldest.name)
+        }
         None => format!("{} has no recovery point", oldest.name),
     };
     Some(format!("{}; {age}", counted(all.len() as u64, "mirror")))
@@ -206,7 +209,11 @@ fn list(mirrors: &[Mirror]) -> String {
             mirror.name.clone(),
             mirror.role.to_string(),
             mirror.site.clone(),
-            mirror.point_age_ms.map_or("none".to_owned(), ago),
+            match (mirror.point_age_ms, mirror.point_unix_ms) {
+                (Some(age), _) => ago(age),
+                (None, Some(_)) => "age unknown".to_owned(),
+                (None, None) => "none".to_owned(),
+            },
             ByteSize(mirror.unsent_bytes).to_string(),
             state,
             volumes,

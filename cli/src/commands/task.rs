@@ -290,6 +290,9 @@ fn describe(task: &Task) -> String {
         TaskKind::Sweep => {
             format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes))
         }
+        TaskKind::CopyTier => {
+            format!("copied the cold data of {target}: {objects} objects, sent {sent}")
+        }
         TaskKind::DeleteTier => {
             format!("deleted the tier {target}: {objects} objects, {}", ByteSize(removed_bytes))
         }

@@ -16,7 +16,7 @@ plain_message! { Mirror {
     name: String, site: String, role: MirrorRole as String, generation: u64, volumes: Vec<String>,
     every_ms: u64, state: MirrorState as String, point_age_ms: Option<u64>, unsent_bytes: u64,
     problem: String, peer_role: MirrorRole as String, peer_in_use: String, verifying: bool,
-    verified_unix_ms: Option<u64>, differing_bytes: u64, difference: String
+    point_unix_ms: Option<u64>, verified_unix_ms: Option<u64>, differing_bytes: u64, difference: String
 } }
 plain_message! { MirrorReply { changed: bool, warnings: Vec<String>; mirror: Mirror } }
 

@@ -3,8 +3,8 @@
 use crate::link::ServerLink;
 use crate::locator::{LocateError, Locator, Target};
 use spline_files::{
-    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, TierUsage, ToMount, ToServer, Walk,
-    WalkError, WalkStep,
+    DirectoryPath, Errno, Info, Ino, QuotaChange, QuotaInfo, QuotaStatus, TierUsage, ToMount,
+    ToServer, Walk, WalkError, WalkStep,
 };
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -108,6 +108,17 @@ impl Admin {
         }
     }
 
+    /// The same with their states. Only a server of version 3 knows this question.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn quota_statuses(&mut self, after: Ino) -> Result<Vec<QuotaStatus>, AdminError> {
+        match self.ask(&ToServer::QuotaStatuses { after }).await? {
+            ToMount::QuotaStatuses(quotas) => Ok(quotas),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
     /// Changes the limits of a directory, durably, or tells why it can have none.
     ///
     /// # Errors
@@ -130,6 +141,22 @@ impl Admin {
     pub async fn tier_usage(&mut self) -> Result<Option<TierUsage>, AdminError> {
         match self.ask(&ToServer::TierUsage).await? {
             ToMount::TierUsage(usage) => Ok(usage),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    /// The objects of its tier that a backup needs, from an id on. With an era: those that the
+    /// snapshot of that era may need.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn needed_objects(
+        &mut self,
+        from: u64,
+        era: Option<u64>,
+    ) -> Result<spline_files::NeededObjects, AdminError> {
+        match self.ask(&ToServer::NeededObjects { from, era }).await? {
+            ToMount::NeededObjects(objects) => Ok(objects),
             other => Err(self.unexpected(other)),
         }
     }

@@ -12,8 +12,8 @@ use crate::replies::Replies;
 use crate::slots::{CallSlot, Operation, Purpose, Request};
 use crate::state::State;
 use spline_files::{
-    Answer, Change, ChangeNumber, Errno, Hello, Ino, MountId, Origin, Query, Subject, Time, ToMount,
-    ToServer, User, Value,
+    Answer, Change, ChangeNumber, ChangeRequest, Errno, Hello, Ino, MountId, Origin, Query,
+    Subject, Time, ToMount, ToServer, User, Value,
 };
 use spline_process::clock::Moment;
 use std::net::SocketAddr;
@@ -99,7 +99,10 @@ impl<K: Kernel> Client<K> {
         step: impl FnOnce(&mut Refreshes, &mut refreshes::Context) -> T,
     ) -> T {
         let Self { refreshes, state, pages, invalidations, kernel, outbox, .. } = self;
-        step(refreshes, &mut refreshes::Context { state, pages, invalidations, kernel, outbox, now })
+        step(
+            refreshes,
+            &mut refreshes::Context { state, pages, invalidations, kernel, outbox, now },
+        )
     }
 
     /// Whether a reply or a confirmation waits for the kernel.
@@ -199,6 +202,34 @@ impl<K: Kernel> Client<K> {
         self.invalidations.forget_confirmations();
     }
 
+    /// Fits the messages to the version of the server. Slots have only what each version knows,
+    /// except for unnamed files.
+    pub(crate) fn adapt_outbox(&mut self, is_older_server: bool) {
+        let mut unknown = Vec::new();
+        self.outbox.retain_mut(|message| {
+            match message {
+                ToServer::Query { query, .. } if !is_older_server => {
+                    if let Query::List { directory, after: 0, count } = *query {
+                        *query = Query::ListFromStart { directory, count };
+                    }
+                }
+                ToServer::Change(ChangeRequest {
+                    number,
+                    change: Change::CreateUnnamed { .. },
+                    ..
+                }) if is_older_server => {
+                    unknown.push(*number);
+                    return false;
+                }
+                _ => {}
+            }
+            true
+        });
+        for number in unknown {
+            self.replies(Moment::now()).take_result(number, Err(Errno::Unsupported));
+        }
+    }
+
     pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
         match message {
             ToMount::Answer(answer) => {
@@ -228,8 +259,10 @@ impl<K: Kernel> Client<K> {
             | ToMount::EvictedMounts(_)
             | ToMount::Resolved(_)
             | ToMount::Quotas(_)
+            | ToMount::QuotaStatuses(_)
             | ToMount::QuotaSet(_)
             | ToMount::TierUsage(_)
+            | ToMount::NeededObjects(_)
             | ToMount::Walked(_) => {}
         }
     }

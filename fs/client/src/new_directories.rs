@@ -3,7 +3,7 @@
 //!
 //! Owned by the cache, which forgets a directory when its lease is interrupted.
 
-use spline_files::{Ino, Link};
+use spline_files::{Ino, Link, Name};
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
@@ -38,6 +38,7 @@ impl NewDirectories {
 
     pub(crate) fn lacks(&self, link: &Link) -> bool {
         self.directories.contains(&link.directory)
+            && link.name.bytes() != Name::SNAPSHOTS
             && !self.names.contains(&self.hasher.hash_one(link))
     }
 

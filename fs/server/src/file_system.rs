@@ -16,6 +16,7 @@ mod engine;
 mod freeing;
 mod lending;
 mod operators;
+mod quota_counter;
 mod requests;
 mod shared;
 mod snapshot_directories;
@@ -266,6 +267,7 @@ impl Thread {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(committer::run(shared.clone()).boxed_local());
         tasks.spawn_local(cleaner::run(shared.clone()).boxed_local());
+        tasks.spawn_local(quota_counter::run(shared.clone()).boxed_local());
         tasks.spawn_local(freeing::run(shared.clone()).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::MOVES).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::DELETION).boxed_local());
@@ -347,6 +349,7 @@ async fn idle(shared: &Shared, patience: Duration) {
 
     loop {
         shared.until(|engine| engine.mounts.all.is_empty()).await;
+        quota_counter::finish(shared).await;
         // What it deletes may leave work for the tier, and the other way round.
         cleaner::finish(shared).await;
         if tier::is_idle(&shared.engine()) {

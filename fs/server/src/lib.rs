@@ -26,7 +26,9 @@ mod volume;
 
 pub use cluster_volume::{check_snapshot, has_superblock};
 pub use config::Config;
-pub use file_system::{End, FileSystem, Hold, Opening, State, Status};
+pub use file_system::{
+    End, FileSystem, Hold, OpenTrees, Opening, SnapshotDirectories, SnapshotLink, State, Status,
+};
 pub use metrics::Metrics;
 pub use rights::{Admission, Rights};
 pub use storage::{StorageError, check, format, is_formatted};

@@ -19,6 +19,10 @@ declare_metrics! {
         pub(crate) fences: Counter
             => "fences", "Lent epochs that were fenced, so that space is freed";
         pub(crate) snapshots: Gauge => "snapshots", "Snapshots that are open for mounts";
+        pub(crate) snapshot_queries: Counter
+            => "snapshot_queries", "Requests of mounts about `.snapshots`";
+        pub(crate) snapshot_timeouts: Counter
+            => "snapshot_timeouts", "Of those, the ones that failed because they waited too long";
         pub(crate) replays: Counter => "replays", "Changes that were replayed in a grace period";
         pub(crate) repeats: Counter
             => "repeats", "Changes that came again and got their stored answer";

@@ -25,6 +25,7 @@ mod keys;
 mod locks;
 mod mounts;
 mod names;
+mod needed_objects;
 mod objects;
 mod operations;
 mod packing;

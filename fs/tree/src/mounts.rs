@@ -92,7 +92,8 @@ pub(crate) fn take_ino(tx: &mut Transaction, mount: MountId) -> Result<Ino> {
 fn take_range(tx: &mut Transaction, counters: &mut Counters) -> Result<()> {
     let header = tx.header()?;
     header.inode_ranges += 1;
-    let end = (header.inode_ranges + 1).checked_mul(RANGE_INODES).ok_or(Errno::NoSpace)?;
+    let end = (header.inode_ranges + 1).checked_mul(RANGE_INODES);
+    let end = end.filter(|end| !Ino(*end).is_of_snapshots()).ok_or(Errno::NoSpace)?;
 
     (counters.next_ino, counters.end_ino) = (Ino(end - RANGE_INODES), Ino(end));
     tx.effects.needs_commit = true;

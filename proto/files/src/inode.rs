@@ -15,6 +15,13 @@ coded! {
 impl Ino {
     /// The root directory.
     pub const ROOT: Self = Self(1);
+    /// From here on, numbers stand for a `.snapshots` or for what lies below one.
+    pub const FIRST_OF_SNAPSHOTS: Self = Self(1 << 63);
+
+    /// Whether it is such a number. Those inodes can not be changed.
+    pub const fn is_of_snapshots(self) -> bool {
+        self.0 >= Self::FIRST_OF_SNAPSHOTS.0
+    }
 }
 
 /// A valid name in a directory.
@@ -22,6 +29,9 @@ impl Ino {
 pub struct Name(Bytes);
 
 impl Name {
+    /// That of the hidden directory which shows its parent as of each snapshot.
+    pub const SNAPSHOTS: &[u8] = b".snapshots";
+
     /// Checks a name.
     ///
     /// # Errors

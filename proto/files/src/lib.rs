@@ -29,4 +29,7 @@ pub use operations::{
     LockOwner, LockType, Query, RenameMode, Usage, Value, Write, XattrMode,
 };
 pub use quota::{DirectoryPath, Quota, QuotaChange, QuotaInfo, QuotaState, QuotaStatus};
-pub use tier::{TierUsage, UnreadableFile, Walk, WalkAction, WalkError, WalkLevel, WalkStep};
+pub use tier::{
+    NeededObject, NeededObjects, TierUsage, UnreadableFile, Walk, WalkAction, WalkError, WalkLevel,
+    WalkStep,
+};

@@ -6,7 +6,7 @@ use crate::errno::Errno;
 use crate::inode::{Attributes, Ino, Time, User};
 use crate::operations::{Change, Link, Lock, Query, Usage, Value};
 use crate::quota::{DirectoryPath, QuotaChange, QuotaInfo, QuotaStatus};
-use crate::tier::{TierUsage, Walk, WalkError, WalkStep};
+use crate::tier::{NeededObjects, TierUsage, Walk, WalkError, WalkStep};
 use std::ops::RangeInclusive;
 
 /// The versions of the messages that this build speaks.
@@ -109,6 +109,8 @@ coded! {
         SetQuota { path: DirectoryPath, change: QuotaChange } = 16,
         TierUsage = 17,
         Walk(walk: Walk) = 18,
+        /// Of level 7. With an era: what the snapshot of that era may need, although it is gone.
+        NeededObjects { from: u64, era: Option<u64> } = 30,
         QuotaStatuses { after: Ino } = 19,
     }
 }
@@ -144,6 +146,7 @@ coded! {
         /// `None` if the file system has no tier.
         TierUsage(usage: Option<TierUsage>) = 18,
         Walked(step: Result<WalkStep, WalkError>) = 19,
+        NeededObjects(objects: NeededObjects) = 30,
         /// As `Quotas`.
         QuotaStatuses(quotas: Vec<QuotaStatus>) = 20,
     }

@@ -124,6 +124,7 @@ pub const RIGHTS: &[Right] = &[
     scoped(mds::volumes::SetLimits, Role::Admin, "limit a volume"),
     scoped(mds::volumes::Label, Role::Admin, "label a volume"),
     scoped(mds::volumes::Protect, Role::Admin, "protect a volume"),
+    scoped(mds::volumes::CheckSettings, Role::Reader, "ask whether settings would be refused"),
     scoped(mds::volumes::Delete, Role::Admin, "delete a volume"),
     scoped(mds::trash::List, Role::Reader, "list the trash").and_tenants(),
     scoped(mds::trash::Restore, Role::Admin, "restore a volume from the trash"),

@@ -189,7 +189,14 @@ fn an_intruder_reaches_nothing_also_after_a_restore() {
 /// These seeds have found no bug.
 #[test]
 fn a_mirror_keeps_its_point_through_a_split_brain() {
-    reach_with(17_179_869_187..17_179_869_192, &["check.point", "check.split_snapshot"]);
+    reach_with(17_179_869_187..17_179_869_199, &["check.point", "check.split_snapshot"]);
+}
+
+/// `age-by-date`
+#[test]
+fn the_age_of_a_point_is_true_or_unknown_and_rounds_go_on_while_clocks_are_set() {
+    let counters = ["fault.clock_forward", "fault.clock_back", "check.age", "check.unknown_age"];
+    reach_with(17_179_869_200..17_179_869_210, &counters);
 }
 
 /// A seed modulo 16 selects the scenario. A test above has a seed of the restore.

@@ -34,8 +34,9 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "fs/client/src/",
-        "admin event_loop link locator client direct_path admission replies state slots handles \
-         invalidations cache extent_cache grants chunkservers new_directories records kernel",
+        "admin event_loop link locator client direct_path admission replies refreshes state slots \
+         pages handles invalidations cache extent_cache grants chunkservers new_directories \
+         records kernel",
     ),
     (
         "fs/server/src/",

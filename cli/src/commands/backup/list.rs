@@ -1,7 +1,7 @@
 //! `spline backup ls`
 
 use crate::flags::value;
-use crate::ui::output::{Output, ago, rough_duration, table, unix_ms};
+use crate::ui::output::{Output, rough_duration, since_date, table, unix_ms};
 use anyhow::ensure;
 use spline_admin::MdsClient;
 use spline_admin::backups::VolumeBackup;
@@ -113,7 +113,7 @@ fn list(backups: &[VolumeBackup], now_ms: u64) -> String {
         let [size, stored, own] =
             [it.size_bytes, it.stored_bytes, it.own_bytes].map(|bytes| ByteSize(bytes).to_string());
         let name = if it.name.is_empty() { "-" } else { &it.name };
-        let created = ago(now_ms.saturating_sub(it.created_unix_ms));
+        let created = since_date(it.created_unix_ms, now_ms);
         let mut row =
             vec![it.id.clone(), it.volume.clone(), name.into(), created, size, stored, own];
         if it.unreadable {

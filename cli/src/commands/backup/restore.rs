@@ -5,7 +5,7 @@ use super::list::is_sound;
 use crate::commands::task::{self, WaitFlags};
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::value;
-use crate::ui::output::{Output, WrongUsage, ago, list, unix_ms};
+use crate::ui::output::{Output, WrongUsage, list, since_date, unix_ms};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail};
@@ -173,7 +173,7 @@ fn advice(
         "a restore takes the id of a backup, which `spline backup ls` shows. The newest sound one \
          of {source} was made {} by cluster {:.8}; to restore it, run: spline backup restore {} \
          {}{}",
-        ago(now_ms.saturating_sub(newest.created_unix_ms)),
+        since_date(newest.created_unix_ms, now_ms),
         newest.cluster,
         newest.id,
         quoted(args.volume.as_ref().map_or("NAME", VolumeName::as_str)),

@@ -5,7 +5,7 @@ use super::list;
 use super::restore::{RestoreFlags, warn_of_store};
 use crate::commands::task::{self, WaitFlags};
 use crate::ui::exit_status::Refusal;
-use crate::ui::output::{Output, WrongUsage, ago, table, unix_ms};
+use crate::ui::output::{Output, WrongUsage, since_date, table, unix_ms};
 use anyhow::{bail, ensure};
 use serde::Serialize;
 use spline_admin::MdsClient;
@@ -186,7 +186,7 @@ async fn restore(
 fn describe(entries: &[Entry], now_ms: u64) -> String {
     let row = |it: &Entry| {
         let note = it.error.clone().or(it.task.map(|task| format!("task {task} copies its data")));
-        let created = ago(now_ms.saturating_sub(it.created_unix_ms));
+        let created = since_date(it.created_unix_ms, now_ms);
         vec![
             it.volume.clone(),
             it.backup.clone(),

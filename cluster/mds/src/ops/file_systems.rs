@@ -3,6 +3,7 @@
 //!
 //! Called by [`crate::service`] and other operations. Must never know: generated types.
 
+pub(crate) mod cold_data;
 pub(crate) mod server_client;
 pub(crate) mod tiers;
 

@@ -2,7 +2,7 @@
 //!
 //! Called by [`crate::service`] and [`crate::ops::background`]. Must never know: generated types.
 
-use crate::clock::Retained;
+use crate::clock::{Retained, unix_ms};
 use crate::ops::audit;
 use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;

@@ -96,9 +96,10 @@ pub(super) fn layers<'a>(
     layers.map(|of| layer(&state.locate(of))).collect()
 }
 
-pub(super) fn layer(LayerLocation { id, size, segments }: &LayerLocation) -> pb::Layer {
+pub(super) fn layer(LayerLocation { id, size, segments, zero_gaps }: &LayerLocation) -> pb::Layer {
     let segments = segments.iter().map(|(index, stripe)| segment(*index, stripe)).collect();
-    pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes: *size, segments }
+    let (size_bytes, zero_gaps) = (*size, *zero_gaps);
+    pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes, segments, zero_gaps }
 }
 
 fn told(session: &pb::SessionEra) -> Result<SessionEra, Refusal> {

@@ -196,12 +196,21 @@ async fn describe_tier(
         state.require_recovered()?;
         let gone = || Refusal::not_found(format!("the file system was deleted: id={id}"));
         let (volume, clock) = (state.owner(id).ok_or_else(gone)?, context.clock.read());
+        // The rows of a restored file system may name a folder that only stands for its tier.
+        let tier = volume.tier().filter(|it| it.restored.is_some() && it.stands_for(&asked.folder));
+        let store = tier.map_or(&asked.store, |tier| &tier.settings.store);
         Ok(pb::DescribeTierReply {
+            folder: tier.map(|tier| tier.settings.folder.clone()).unwrap_or_default(),
+            backup_layer: tier.and_then(|tier| tier.backup_layer()).unwrap_or_default().get(),
             era: volume.lineage.era.get(),
             generation: volume.file_system().generation,
-            store: Some(super::workers::watched_store(state.task_table().store(&asked.store)?)),
+            store: Some(super::workers::watched_store(state.task_table().store(store)?)),
             snapshots: state.snapshots().of_volume(id).map(|(id, _)| id.era.get()).collect(),
-            earliest_unix_ms: clock.earliest_ms,
+            // Nothing expires by the clock of a new leader, which may be wrong.
+            earliest_unix_ms: match volume.tier().map(|tier| tier.settings.keep_seconds) {
+                Some(keep) if !context.has_watched(keep) => 0,
+                _ => clock.earliest_ms,
+            },
             latest_unix_ms: clock.latest_ms,
         })
     };

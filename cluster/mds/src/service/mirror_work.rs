@@ -12,8 +12,10 @@ use crate::ops::mirrors::space;
 use crate::ops::sites::{self, SiteOrder, SiteReport};
 use crate::ops::snapshot::if_found;
 use crate::ops::soft_state::mirror_registry::{SideReport, SiteWorker};
+use spline_keys::KeyId;
 use spline_metadata::MetaState;
 use spline_metadata::command::mirrors::Round;
+use spline_metadata::mirrors::{MIRROR_VOLUMES_MAX, Ownership, VolumeSummary};
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, Point, PointId, Position, Role, Side};
 use spline_metadata::refusal::Refusal;
@@ -188,7 +190,9 @@ fn side_report(told: pb::MirrorSide) -> Result<SideReport, Refusal> {
         last_round: point(told.last_round),
         volumes: told.volumes as usize,
     });
+    let summaries = told.summaries.iter().take(MIRROR_VOLUMES_MAX).map(summary);
     Ok(SideReport {
+        summaries: summaries.collect::<Result<_, _>>()?,
         side,
         is_paused: told.paused,
         wants_primary: told.wants_primary,
@@ -197,6 +201,25 @@ fn side_report(told: pb::MirrorSide) -> Result<SideReport, Refusal> {
         problem: legible(told.problem),
         in_use: legible(told.in_use),
     })
+}
+
+fn summary(told: &pb::VolumeSummary) -> Result<VolumeSummary, Refusal> {
+    Ok(VolumeSummary {
+        name: parsed(&told.name)?,
+        size: told.size_bytes,
+        wrapping_key: (told.wrapping_key != 0).then_some(KeyId(told.wrapping_key)),
+        ownership: Ownership { has_tenant: told.has_tenant, key_has_tenant: told.key_has_tenant },
+    })
+}
+
+fn summary_message(summary: &VolumeSummary) -> pb::VolumeSummary {
+    pb::VolumeSummary {
+        name: summary.name.to_string(),
+        size_bytes: summary.size,
+        has_tenant: summary.ownership.has_tenant,
+        wrapping_key: summary.wrapping_key.map_or(0, |id| id.0),
+        key_has_tenant: summary.ownership.key_has_tenant,
+    }
 }
 
 fn meet_reply(
@@ -219,6 +242,7 @@ fn meet_reply(
         unsent_bytes: report.unsent_bytes,
         problem: report.problem,
         in_use: report.in_use,
+        summaries: report.summaries.iter().map(summary_message).collect(),
     };
 
     let due = peer.and_then(|peer| rounds::next_step(context, state, mirror, peer));
@@ -287,6 +311,9 @@ fn offer(state: &MetaState, mirror: &Mirror) -> pb::MirrorOffer {
         limits: volume.limits.to_string(),
         wrapped_key: keys::text(volume.attributes.encryption.key()),
         is_file_system: volume.is_file_system(),
+        has_tenant: !volume.id.tenant().is_operator(),
+        key_has_tenant: state.summary_of(volume).ownership.key_has_tenant,
+        imposed_limits: volume.attributes.imposed_limits.to_string(),
     };
     let volumes = state.volumes_in(mirror).map(offered).collect();
     pb::MirrorOffer { name: mirror.name.to_string(), every_ms: mirror.every_ms, volumes }
@@ -301,6 +328,8 @@ fn offered(told: &pb::OfferedVolume) -> Result<Offered, Refusal> {
         on_unavailable: parsed(&told.on_unavailable)?,
         limits: parsed(&told.limits)?,
         key: super::optional(&told.wrapped_key)?,
+        ownership: Ownership { has_tenant: told.has_tenant, key_has_tenant: told.key_has_tenant },
+        imposed_limits: super::optional(&told.imposed_limits)?.unwrap_or_default(),
         kind: if told.is_file_system { VolumeKind::FileSystem } else { VolumeKind::Block },
     })
 }

@@ -133,6 +133,7 @@ fn message(context: &Context, state: &MetaState, mirror: &Mirror) -> pb::Mirror 
         every_ms: millis(info.every),
         state: info.state.to_owned(),
         point_age_ms: info.point_age.map(millis),
+        point_unix_ms: info.point_ms,
         unsent_bytes: info.unsent_bytes,
         problem: info.problem.unwrap_or_else(|| difference.clone()),
         peer_role: peer.side.map_or("", |side| side.role.name()).to_owned(),

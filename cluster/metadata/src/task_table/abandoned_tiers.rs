@@ -27,6 +27,14 @@ impl AbandonedTier {
 }
 
 impl TaskTable {
+    /// The abandoned tiers, each with the open task that deletes it.
+    pub fn abandoned_tiers(&self) -> impl Iterator<Item = (RowId, &AbandonedTier, Option<RowId>)> {
+        self.abandoned_tiers.iter().map(|(id, row)| {
+            let work = row.work();
+            (*id, row, self.open.iter().find(|(_, task)| task.work == work).map(|(id, _)| *id))
+        })
+    }
+
     /// The abandoned tier with this folder.
     pub fn abandoned(&self, folder: &str) -> Option<&AbandonedTier> {
         self.abandoned_tiers.values().find(|row| row.settings.folder == folder)

@@ -1,7 +1,9 @@
 //! The client between a kernel and a server that the tests play.
 
+mod pages;
+
 use super::*;
-use crate::invalidations::{APPEND_LIMIT, BLOCKED_LIMIT};
+use crate::invalidations::{BLOCKED_LIMIT, DROP_LIMIT};
 use crate::kernel::{Event, HandleId, Reply, WaitFor};
 use crate::records::Memory;
 use spline_files::{
@@ -22,6 +24,7 @@ struct PlayedKernel {
     last_call: u64,
     replies: BTreeMap<u64, Result<Reply, Errno>>,
     invalidations: Vec<Invalidation>,
+    invalidated_attributes: usize,
 }
 
 impl Kernel for PlayedKernel {
@@ -39,7 +42,9 @@ impl Kernel for PlayedKernel {
         self.replies.entry(caller.id).or_insert(reply);
     }
 
-    fn invalidate_attributes(&mut self, _: Ino) {}
+    fn invalidate_attributes(&mut self, _: Ino) {
+        self.invalidated_attributes += 1;
+    }
 
     fn invalidate(&mut self, invalidation: Invalidation) {
         self.invalidations.push(invalidation);
@@ -107,6 +112,13 @@ impl Client<PlayedKernel> {
         HandleId(id)
     }
 
+    /// The kernel then has pages, and knows that the handle's open has ended.
+    fn read(&mut self, handle: HandleId) {
+        let query = Query::Read { ino: FILE, offset: 0, length: 0 };
+        self.call(Call::Query { handle: Some(handle), query });
+        self.answer(0);
+    }
+
     fn lock(&mut self, handle: HandleId) -> u64 {
         let owner = LockOwner { family: LockFamily::Flock, id: 1 };
         let lock = Lock { owner, lock_type: LockType::Exclusive, first: 0, last: 0, pid: 1 };
@@ -150,6 +162,7 @@ fn a_lock_is_granted_when_old_pages_are_gone_also_by_the_next_client() {
     let memory = memory();
     let mut client = Client::start(memory.clone());
     let handle = client.open();
+    client.read(handle);
     let call = client.lock(handle);
     client.answer(1);
     client.take_message(ToMount::Durable(ChangeNumber(100)), Moment::now());
@@ -276,15 +289,16 @@ fn the_first_write_of_an_idle_mount_waits_for_the_server() {
 fn an_append_beside_a_reader_returns_when_old_pages_are_gone_or_their_invalidation_is_blocked() {
     for is_blocked in [false, true] {
         let mut client = Client::start(memory());
-        let [writer, _reader] = [(); 2].map(|()| client.open());
+        let [writer, reader] = [(); 2].map(|()| client.open());
+        client.read(reader);
         let call = client.write(writer, None);
         client.answer(1);
-        assert_eq!(client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+        assert_eq!(client.kernel.invalidations, [Invalidation::PagesFrom { ino: FILE, offset: 0 }]);
         client.confirm_invalidations(Moment::now() + 50 * BLOCKED_LIMIT);
         assert_eq!(client.kernel.replies.get(&call), None, "a slow holder is no deadlock");
 
         if is_blocked {
-            client.confirm_invalidations(Moment::now() + APPEND_LIMIT);
+            client.confirm_invalidations(Moment::now() + DROP_LIMIT);
         } else {
             client.invalidations.finish_one();
             client.confirm_invalidations(Moment::now());
@@ -307,7 +321,8 @@ fn an_append_through_the_pages_waits_for_nothing() {
 #[test]
 fn no_pages_are_kept_from_before_a_new_connection() {
     let mut client = Client::start(memory());
-    client.open();
+    let first = client.open();
+    client.read(first);
     let before = client.open();
     client.connect();
     let after = client.open();

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use spline_fileclient::{Call, Caller, HandleId, WaitFor};
 use spline_files::limits::ENTRIES_MAX;
 use spline_files::{
-    AttributeChanges, Change, Create, Errno, Fallocate, FileType, IfExists, Ino, Link, Lock, LockFamily,
-    LockOwner, LockType, Mode, Name, Query, RenameMode, Time, Write, XattrMode,
+    AttributeChanges, Change, Create, Errno, Fallocate, FileType, IfExists, Ino, Link, Lock,
+    LockFamily, LockOwner, LockType, Mode, Name, Query, RenameMode, Time, Write, XattrMode,
 };
 
 const FATTR_MODE: u32 = 1 << 0;
@@ -115,6 +115,10 @@ impl Decoder<'_> {
             TMPFILE => change(self.create_unnamed()?),
             OPEN | OPENDIR => {
                 [self.argument, _] = self.fields.u32s()?;
+                let writes = self.argument.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY;
+                if writes && ino.is_of_snapshots() {
+                    return Err(Errno::ReadOnly);
+                }
                 Call::Open(ino)
             }
             GETLK | SETLK | SETLKW => self.lock()?,

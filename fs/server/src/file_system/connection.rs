@@ -239,7 +239,9 @@ impl<'a> Conversation<'a> {
             | ToServer::Evict { .. }
             | ToServer::Resolve(_)
             | ToServer::Quotas { .. }
+            | ToServer::QuotaStatuses { .. }
             | ToServer::TierUsage
+            | ToServer::NeededObjects { .. }
             | ToServer::Walk(_)
             | ToServer::SetQuota { .. } => return Err(Malformed("message of a mount").into()),
         }

@@ -37,6 +37,11 @@ pub(super) async fn answer(
             ToMount::Quotas(all.into_iter().map(|quota| quota.info).collect())
         })?,
         ToServer::QuotaStatuses { after } => quotas(shared, after, ToMount::QuotaStatuses)?,
+        ToServer::NeededObjects { from, era } if !rights.is_confined() => {
+            let needed = shared.engine().tree().tier().needed_objects(from, era);
+            let failed = |error: spline_tree::Error| ToMount::Refused { reason: error.to_string() };
+            needed.map_or_else(failed, ToMount::NeededObjects)
+        }
         ToServer::TierUsage => ToMount::TierUsage(shared.engine().tree().tier().usage()?),
         ToServer::Walk(walk) if !rights.is_confined() => {
             ToMount::Walked(tier::walk(shared, walk).await?)

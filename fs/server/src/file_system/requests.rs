@@ -5,6 +5,7 @@
 
 use super::cold_reads;
 use super::engine::Engine;
+use super::snapshot_directories;
 use super::tiering::TierError;
 use crate::mounts::{
     ChangeScope, Conditions, Connection, Held, Operation, Order, Outgoing, Scope, WaitForSpace,
@@ -37,6 +38,7 @@ const UPLOAD_WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// `ls -l`, and spares that mount an invalidation for each file.
 const SHORT_LEASE: Duration = Duration::from_millis(100);
 
+#[expect(clippy::large_enum_variant, reason = "nearly all are answers, and none is stored")]
 enum Outcome {
     Answer(Conditions, Outgoing),
     /// A step was made, and the request needs another.
@@ -205,6 +207,7 @@ impl Execution<'_> {
             Err(Errno::Unsupported)
         } else {
             refusal_of(tree.change(context, &request.change))?
+                .map_err(|errno| snapshot_directories::refusal(&request.change, errno))
         };
         let (touched, blocker) = (tree.touched(), tree.blocker());
         let stored = match progress {

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use spline_client::{MetaError, SessionOptions, VolumeWriter};
 use spline_rpc::mds as pb;
 use spline_types::space::SpacePriority;
-use spline_types::{AssignmentId, ByteRange, Epoch, Era, Fault, Replication, VolumeName};
+use spline_types::{AssignmentId, ByteRange, Epoch, Era, Fault, Level, Replication, VolumeName};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Mutex, watch};
@@ -130,6 +130,10 @@ impl Volume for RenewableVolume {
     fn room(&self) -> Option<Room> {
         let order = self.order.borrow();
         Some(Room { guests: order.room_bytes?, background: order.background_room_bytes })
+    }
+
+    fn level(&self) -> Level {
+        Level::new(self.order.borrow().level)
     }
 
     fn lender(&self) -> Option<&dyn Lender> {

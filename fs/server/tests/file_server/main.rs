@@ -12,5 +12,6 @@ mod protocol;
 mod quotas;
 mod rig;
 mod rights;
+mod snapshot_directories;
 mod storage;
 mod tier;

@@ -38,18 +38,23 @@ impl Server {
         origin: Origin,
         tier: Arc<DirectoryTier>,
     ) -> Self {
+        let file_system = FileSystem::start(volume.clone(), Self::opening(origin, tier)).unwrap();
+        Self { volume, file_system }
+    }
+
+    pub(crate) fn opening(origin: Origin, tier: Arc<DirectoryTier>) -> Opening {
         let metrics = Arc::new(Metrics::register(&mut Default::default()));
-        let opening = Opening {
+        Opening {
             name: "test".into(),
             cluster: String::new(),
             origin,
             tier,
             is_snapshot: false,
+            snapshots: None,
             // Longer than any test.
             fence_every: Duration::from_hours(1),
             metrics,
-        };
-        Self { file_system: FileSystem::start(volume.clone(), opening).unwrap(), volume }
+        }
     }
 
     /// The server that would follow if this one died now.

@@ -16,7 +16,9 @@ mod system {
     mod mount_role;
     mod parts;
     mod posix;
+    mod snapshot_directories;
     mod tier;
+    mod tier_backups;
     mod volumes;
 }
 

@@ -4,6 +4,7 @@
 //! The guest makes one write after the other, so the volumes have a sequence of states. Each point
 //! must be one of them.
 
+mod ages;
 mod small_disks;
 mod volumes;
 
@@ -126,6 +127,7 @@ pub(crate) async fn run(
     trace::event("final checks");
     operator.catch_up().await;
     operator.check_idle().await;
+    ages::check(&operator, clusters).await;
 }
 
 async fn fail_line(clusters: [&Rc<Cluster>; 2]) {
@@ -309,7 +311,7 @@ impl Operator {
 
     async fn drill(&self) {
         let standby = self.standby();
-        if standby.until("look at the standby", |_| true).await.point_age_ms.is_none() {
+        if standby.until("look at the standby", |_| true).await.point_unix_ms.is_none() {
             trace::violation("standby_has_a_point", "the standby has lost its point");
         }
         self.model.check_point(&standby.point().await);
@@ -469,7 +471,8 @@ impl Operator {
             tokio::time::sleep(2 * EVERY).await;
             let age = self.standby().mirror(MIRROR).await?.point_age_ms;
             ensure!(
-                newest().await? == before && age < Some(2 * EVERY.as_millis() as u64),
+                newest().await? == before
+                    && age.is_some_and(|age| age < 2 * EVERY.as_millis() as u64),
                 "age={age:?}"
             );
             Ok(())

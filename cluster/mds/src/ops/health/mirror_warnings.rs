@@ -24,13 +24,10 @@ impl Condition {
         let all = state.mirrors().iter().map(|it| MirrorInfo::of(state, registry, it, now, now_ms));
         let mut troubled = Vec::from_iter(all.filter(|info| info.problem.is_some()));
         troubled.sort_by_key(|info| info.row.split.is_none());
-        for MirrorInfo { row, point_age, problem, .. } in troubled.into_iter().take(LINES_MAX) {
-            let age = point_age.map_or_else(
-                || "has no recovery point".to_owned(),
-                |age| format!("has a recovery point of {} s ago", age.as_secs()),
-            );
+        for MirrorInfo { row, point_summary, problem, .. } in troubled.into_iter().take(LINES_MAX) {
             let kind = if row.split.is_some() { Kind::SplitBrain } else { Kind::MirrorBehind };
-            let text = format!("mirror {} {age}: {}", row.name, problem.unwrap_or_default());
+            let text =
+                format!("mirror {} {point_summary}: {}", row.name, problem.unwrap_or_default());
             self.warn_about(kind, row.name.to_string(), text);
         }
 

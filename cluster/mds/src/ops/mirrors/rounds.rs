@@ -2,7 +2,7 @@
 //!
 //! Each call names the site for which the worker speaks, and reaches only that site's mirrors.
 
-use super::{change, check_every, check_size_of_group, log, space};
+use super::{change, check_every, check_size_of_group, log, space, stale_sessions};
 use crate::clock::unix_ms;
 use crate::ops::context::Context;
 use crate::ops::gateways::require_unreserved;
@@ -13,6 +13,7 @@ use spline_keys::WrappedKey;
 use spline_metadata::MetaState;
 use spline_metadata::command::mirrors::{MirrorChange, MirrorCommand, Round};
 use spline_metadata::command::snapshots::NewVolume;
+use spline_metadata::mirrors::Ownership;
 use spline_metadata::record::mirrors::{
     Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
@@ -83,6 +84,9 @@ pub(crate) struct Offered {
     pub limits: VolumeLimits,
     pub key: Option<WrappedKey>,
     pub kind: VolumeKind,
+    pub ownership: Ownership,
+    /// Those that its tenant can not raise.
+    pub imposed_limits: VolumeLimits,
 }
 
 /// Takes the news of a worker, and logs what follows from them.
@@ -114,6 +118,9 @@ pub(crate) async fn meet(
         && !report.is_paused
         && (next.role, peer.role) == (Role::Primary, Role::Standby)
         && peer.generation == next.generation;
+    if is_asked && context.meta_log.peek(|state| state.may_send(&next)).is_ok() {
+        stale_sessions::end(leadership, &next).await?;
+    }
     if !is_asked || context.meta_log.peek(|state| state.may_step_down(&next)).is_err() {
         return Ok(());
     }
@@ -249,7 +256,8 @@ pub(crate) async fn cut(leadership: &Leadership, at: &MirrorRef) -> Result<(), R
     context.mirrors().of(at.id).advance(Instant::now());
     change(context, at.id, MirrorChange::Cut(mirror.generation, point)).await?;
     context.mirrors().of(at.id).note_age(&mirror, id, Duration::ZERO, began);
-    context.mirrors().of(at.id).cut = Some((id, outlines));
+    let is_reported = cuts.iter().all(|cut| !cut.has_silent_session);
+    context.mirrors().of(at.id).cut = is_reported.then_some((id, outlines));
     Ok(())
 }
 
@@ -274,8 +282,8 @@ pub(crate) async fn verified(
 /// Creates a standby, or the volumes that it still lacks.
 ///
 /// # Errors
-/// `Denied` for a name outside the site's prefix; `Exists`; `Precondition` for a missing key;
-/// `NoSpace`; `Invalid`.
+/// `Denied` for a name outside the site's prefix; `Exists`; `Precondition` for a missing key or
+/// tenant; `NoSpace`; `Invalid`.
 pub(crate) async fn accept(
     context: &Context,
     standby: Mirror,
@@ -307,17 +315,19 @@ pub(crate) async fn accept(
 
 impl Offered {
     fn as_standby(&self, state: &MetaState, site: &ShortName) -> Result<NewVolume, Refusal> {
-        let Self { ref name, size, block_size, on_unavailable, limits, ref key, kind } = *self;
+        let Self { ref name, size, block_size, on_unavailable, limits, ref key, kind, .. } = *self;
         let site = state.mirrors().site(site)?;
         check_name(name)?;
         site.ensure_may_create(name)?;
         check_size(size, block_size)?;
         check_count(state)?;
         state.ensure_name_is_free(name)?;
+        state.ensure_same_owners(name, key.as_ref(), self.ownership)?;
 
         let asked = Attributes { pool: site.pool.clone(), ..Default::default() };
         let pool = usual_pool(state, name, PoolId::DEFAULT);
-        let attributes = attributes_of_copy(&asked, state, pool, kind, key.as_ref())?;
+        let mut attributes = attributes_of_copy(&asked, state, pool, kind, key.as_ref())?;
+        attributes.imposed_limits = self.imposed_limits;
         let (name, now_ms) = (name.clone(), unix_ms());
         Ok(NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms })
     }

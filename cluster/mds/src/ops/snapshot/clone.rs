@@ -67,24 +67,33 @@ impl Snapshots {
     /// Clones hidden snapshots, each under its name.
     ///
     /// # Errors
-    /// As [`Self::create_clone`]. The clones before the one that has failed stay.
+    /// As [`Self::create_clone`]. The clones before the one that has failed are deleted.
     pub(crate) async fn clone_hidden(
         &self,
         ids: &[SnapshotId],
         names: &[VolumeName],
     ) -> Result<(), Refusal> {
         let held = try_join_all(ids.iter().map(|id| self.hold(*id))).await?;
-        for (cut, name) in held.iter().zip(names) {
-            check_name(name)?;
-            require_unreserved(&self.context, name, None).await?;
-            let parent = self.volumes.get_by_id(cut.id.volume).await?.volume;
-
-            let (source, attributes) =
-                (Source::Volume(parent.id), &volume_spec::Attributes::default());
-            let asked = CloneRequest { source, parent, name, size: None, attributes };
-            self.add_over(cut.id, &asked, self.attributes_of(&asked)?).await?;
+        for (made, (cut, name)) in held.iter().zip(names).enumerate() {
+            let Err(refusal) = self.clone_one_hidden(cut.id, name).await else { continue };
+            for name in &names[..made] {
+                if let Err(refusal) = self.volumes.delete(name, false, None, true).await {
+                    tracing::warn!(%name, %refusal, "could not delete a clone of a refused group");
+                }
+            }
+            return Err(refusal);
         }
         Ok(())
+    }
+
+    async fn clone_one_hidden(&self, id: SnapshotId, name: &VolumeName) -> Result<(), Refusal> {
+        check_name(name)?;
+        require_unreserved(&self.context, name, None).await?;
+        let parent = self.volumes.get_by_id(id.volume).await?.volume;
+
+        let (source, attributes) = (Source::Volume(parent.id), &volume_spec::Attributes::default());
+        let asked = CloneRequest { source, parent, name, size: None, attributes };
+        self.add_over(id, &asked, self.attributes_of(&asked)?).await
     }
 
     fn attributes_of(&self, asked: &CloneRequest<'_>) -> Result<Attributes, Refusal> {

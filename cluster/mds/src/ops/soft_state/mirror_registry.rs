@@ -3,6 +3,7 @@
 //! clock.
 
 use spline_metadata::MetaState;
+use spline_metadata::mirrors::VolumeSummary;
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::{Mirror, MirrorId, PointId, Role, ShortName, Side};
 use spline_process::clock::Moment;
@@ -37,6 +38,8 @@ pub(crate) struct SideReport {
     pub problem: String,
     /// A volume that keeps it from stepping down.
     pub in_use: String,
+    /// Empty if its build tells none.
+    pub summaries: Vec<VolumeSummary>,
 }
 
 /// A worker that can serve sites, or says why not.
@@ -248,6 +251,12 @@ impl MirrorRegistry {
         (now < *heard + PEER_SILENCE).then_some(peer)
     }
 
+    /// In what the volumes differ from the other side's last report, however old that is.
+    pub(crate) fn difference(&self, state: &MetaState, mirror: &Mirror) -> Option<String> {
+        let (peer, _) = self.mirrors.get(&mirror.id)?.peer.as_ref()?;
+        state.difference_from(mirror, &peer.summaries)
+    }
+
     /// Whether the other side would have been heard by now.
     pub(crate) fn is_peer_silent(&self, id: MirrorId, now: Instant) -> bool {
         self.peer(id, now).is_none() && now >= self.since + PEER_SILENCE
@@ -308,6 +317,7 @@ impl MirrorRegistry {
             unsent_bytes: observed.unsent_bytes,
             problem: problem.clone(),
             in_use: in_use.unwrap_or_default(),
+            summaries: state.volumes_in(mirror).map(|volume| state.summary_of(volume)).collect(),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::Tasks;
 use crate::clock::unix_ms;
+use crate::ops::file_systems::cold_data::is_for_another_worker;
 use crate::ops::soft_state::store_query::{Question, Sighting};
 use crate::ops::soft_state::worker_registry::{Stalls, Worker};
 use spline_metadata::MetaState;
@@ -117,7 +118,10 @@ impl Tasks {
 
             self.note_waits(state);
             let open = state.task_table().open.iter();
-            let unfit = open.filter(|(id, task)| self.lacks_space(state, **id, task));
+            let unfit = open.filter(|(id, task)| {
+                self.lacks_space(state, **id, task)
+                    || is_for_another_worker(&self.context, state, &task.work, report.worker.id)
+            });
             let waiting = set_of(unfit.map(|(id, _)| *id).chain(self.early_deletions(state)));
             state.next_attempt_without(&barred, &waiting, unix_ms())
         };

@@ -17,6 +17,8 @@ pub(super) fn tier(tier: &Tier) -> pb::FileSystemTier {
         settings: Some(tier_settings(&tier.settings)),
         mode: tier.mode.name().to_owned(),
         foreign: tier.is_foreign,
+        former_folders: tier.former_folders().to_vec(),
+        from_backup: tier.backup_layer().is_some(),
         revision: tier.revision,
     }
 }

@@ -18,14 +18,14 @@ use std::net::SocketAddr;
 use tokio::io::AsyncWriteExt;
 
 /// The kinds of requests that [`is_for_tenants`] lists.
-const KINDS: usize = 19;
+const KINDS: usize = 20;
 
 /// Whether a tenant gets an answer if this is the first request to its own file system.
 fn is_for_tenants(request: &ToServer) -> bool {
     use ToServer::*;
     match request {
         Hello(_) | Info | Resolve(_) | Quotas { .. } | QuotaStatuses { .. } | TierUsage => true,
-        Evict { .. } | SetQuota { .. } | Walk(_) => false,
+        Evict { .. } | SetQuota { .. } | Walk(_) | NeededObjects { .. } => false,
         // Those of a mount, after its greeting.
         Replay(_)
         | Replayed

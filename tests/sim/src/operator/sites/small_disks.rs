@@ -108,7 +108,7 @@ async fn overtake(operator: &Operator, space: &Space, begin_faults: impl FnOnce(
         guest.grow(1).await;
     }
     let standby = operator.standby().until_of(LARGE_MIRROR, "look at the standby", |_| true).await;
-    if standby.point_age_ms.is_none() {
+    if standby.point_unix_ms.is_none() {
         trace::violation("standby_has_a_point", "the full standby has lost its point");
     }
 

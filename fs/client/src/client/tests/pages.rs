@@ -1,0 +1,192 @@
+//! What the kernel is told of a regular file that changes.
+
+use super::*;
+use spline_files::Entry;
+use std::time::Duration;
+
+const LAST_BYTE: u8 = b'z';
+
+/// A mount and the state of the file at its server.
+struct Scene {
+    client: Client<PlayedKernel>,
+    file: Attributes,
+    handle: HandleId,
+}
+
+impl Scene {
+    /// The file is open, and the kernel has its pages and its size.
+    fn with_size(size: u64) -> Self {
+        let mode = Mode::new(FileType::Regular, 0o644);
+        let file = Attributes { ino: FILE, mode, size, ..Attributes::default() };
+        let mut scene = Self { client: Client::start(memory()), file, handle: HandleId(1) };
+        let caller = Caller { id: 1, opcode: 0, argument: 2 };
+        scene.client.kernel.last_call = caller.id;
+        scene.client.take_call(caller, Call::Open(FILE), Time::default(), Moment::now());
+        scene.serve();
+        scene.ask(Query::Read { ino: FILE, offset: 0, length: 1 });
+        scene
+    }
+
+    fn change(&mut self, size: u64) {
+        self.file = Attributes { size, version: self.file.version + 1, ..self.file };
+        self.client.invalidate(1, vec![Subject::Inode(FILE)], Moment::now());
+        self.client.kernel.invalidated_attributes = 0;
+    }
+
+    /// Answers until nothing is asked.
+    fn serve(&mut self) {
+        while !self.client.outbox.is_empty() {
+            let (id, value) = match self.client.outbox.remove(0) {
+                ToServer::Query { id, query: Query::Read { .. } } => {
+                    (id, Value::Bytes(vec![LAST_BYTE].into()))
+                }
+                ToServer::Query { id, query: Query::Seek { offset, .. } } => {
+                    (id, Value::Offset(if self.file.version == 0 { offset + 1 } else { offset }))
+                }
+                ToServer::Query { id, .. } => (id, Value::Inode(FILE)),
+                ToServer::Change(request) => {
+                    self.file.version += 1;
+                    (request.number.0, Value::Done)
+                }
+                _ => continue,
+            };
+            let inodes = vec![LeasedInode { attributes: self.file, has_lease: true }];
+            let answer = Answer { inodes, lease_milliseconds: HOUR, ..Answer::bare(id, Ok(value)) };
+            self.client.take_message(ToMount::Answer(answer), Moment::now());
+        }
+    }
+
+    fn ask(&mut self, query: Query) -> u64 {
+        let call = self.client.call(Call::Query { handle: Some(self.handle), query });
+        self.serve();
+        call
+    }
+
+    fn finish_invalidation(&mut self) {
+        self.client.invalidations.finish_one();
+        self.client.confirm_invalidations(Moment::now());
+    }
+
+    /// `None` without a reply.
+    fn may_cache(&self, call: u64) -> Option<bool> {
+        let Ok(Reply::Attributes { timeout, .. }) = self.client.kernel.replies.get(&call)? else {
+            panic!("no attributes");
+        };
+        Some(*timeout > Duration::ZERO)
+    }
+}
+
+#[test]
+fn all_readers_of_a_file_that_has_grown_wait_for_its_pages_and_then_its_size() {
+    let mut scene = Scene::with_size(10);
+    scene.change(20);
+    scene.ask(Query::Lookup(link("a")));
+    assert_eq!(scene.client.kernel.invalidated_attributes, 1, "a name brings no size");
+
+    let calls = [(); 2].map(|()| scene.ask(Query::Attributes(FILE)));
+    let size = Invalidation::Size { ino: FILE, offset: 19, byte: LAST_BYTE };
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
+    scene.finish_invalidation();
+    assert_eq!(calls.map(|call| scene.may_cache(call)), [None; 2]);
+    scene.finish_invalidation();
+    assert_eq!(calls.map(|call| scene.may_cache(call)), [Some(false); 2]);
+
+    let later = scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.may_cache(later), Some(true));
+}
+
+#[test]
+fn a_smaller_size_or_other_permissions_reach_the_kernel_at_once() {
+    for (size, permissions) in [(5, 0o644), (20, 0o600)] {
+        let mut scene = Scene::with_size(10);
+        scene.file.mode = Mode::new(FileType::Regular, permissions);
+        scene.change(size);
+        let call = scene.ask(Query::Attributes(FILE));
+        assert_eq!(scene.may_cache(call), Some(false));
+        assert_eq!(scene.client.kernel.invalidations, []);
+
+        scene.ask(Query::Attributes(FILE));
+        assert_eq!(scene.client.kernel.invalidations[0], Invalidation::Pages(FILE));
+    }
+}
+
+#[test]
+fn a_read_that_waits_keeps_the_invalidation_of_its_file_out_of_the_queue() {
+    let mut scene = Scene::with_size(10);
+    let query = Query::Read { ino: FILE, offset: 0, length: 1 };
+    scene.client.call(Call::Query { handle: Some(scene.handle), query });
+    let cold_read = std::mem::take(&mut scene.client.outbox);
+
+    scene.change(10);
+    scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.client.kernel.invalidations, []);
+    scene.client.outbox = cold_read;
+    scene.serve();
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+}
+
+#[test]
+fn the_mtime_of_an_own_write_is_withheld_while_the_pages_are_worth_it() {
+    let mut scene = Scene::with_size(10);
+    scene.client.write(scene.handle, Some(0));
+    scene.serve();
+
+    let calls = [(); 5].map(|()| scene.ask(Query::Attributes(FILE)));
+    assert_eq!(calls.map(|it| scene.may_cache(it) == Some(true)), [false, false, false, false, true]);
+    assert_eq!(scene.client.kernel.invalidated_attributes, 4);
+    assert_eq!(scene.client.kernel.invalidations, []);
+}
+
+#[test]
+fn a_seek_over_a_hole_is_asked_again_when_mapped_pages_are_written_back() {
+    let mut scene = Scene::with_size(10);
+    let seek = || Query::Seek { ino: FILE, offset: 2, finds_hole: false };
+    let call = scene.ask(seek());
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::PagesFrom { ino: FILE, offset: 2 }]);
+    assert_eq!(scene.client.kernel.replies.get(&call), None);
+
+    scene.file.version += 1;
+    scene.finish_invalidation();
+    scene.serve();
+    assert_eq!(scene.client.kernel.replies[&call], Ok(Reply::Offset(2)));
+}
+
+#[test]
+fn an_open_keeps_no_pages_that_an_earlier_open_may_still_be_dropping() {
+    let mut client = Client::start(memory());
+    let [_, second] = [(); 2].map(|()| client.open());
+    assert_eq!(client.kernel.replies[&second.0], Ok(Reply::Opened { keeps_pages: false }));
+}
+
+#[test]
+fn a_listing_ends_at_the_last_position_of_its_start() {
+    let mut client = Client::start(memory());
+    let handle = Some(client.open());
+    let entry = |position| Entry { position, name: "a".into(), ino: FILE };
+    let first = Value::FirstEntries { entries: vec![entry(3)], last_position: 4 };
+
+    for (after, value) in [(0, first), (3, Value::Entries(vec![entry(4), entry(5)]))] {
+        let query = Query::List { directory: FILE, after, count: 2 };
+        let call = client.call(Call::Query { handle, query });
+        client.adapt_outbox(false);
+        let Some(ToServer::Query { id, query }) = client.outbox.pop() else { panic!("not sent") };
+        assert_eq!(matches!(query, Query::ListFromStart { .. }), after == 0);
+
+        let inodes = vec![LeasedInode { attributes: Attributes::default(), has_lease: false }; 2];
+        let answer = Answer { inodes, ..Answer::bare(id, Ok(value)) };
+        client.take_message(ToMount::Answer(answer), Moment::now());
+        assert!(matches!(&client.kernel.replies[&call], Ok(Reply::Entries(it)) if it.len() == 1));
+    }
+}
+
+#[test]
+fn an_older_server_is_not_asked_for_an_unnamed_file() {
+    let mut client = Client::start(memory());
+    client.outbox.clear();
+    let (mode, umask, user) = Default::default();
+    let change = Change::CreateUnnamed { directory: FILE, mode, umask, user };
+    let call = client.call(Call::Change { handle: None, change });
+    client.adapt_outbox(true);
+    assert_eq!(client.outbox, []);
+    assert_eq!(client.kernel.replies[&call], Err(Errno::Unsupported));
+}
