@@ -12,7 +12,13 @@ const ROUND_TRIP: Duration = Duration::from_millis(5);
 
 fn layer(copyset: CopysetId) -> [Layer; 1] {
     let segments = Segments([(SegmentIndex::new(0), [copyset].into())].into());
-    [Layer { volume: VolumeId::new(1), era: Era::FIRST, size: SIZE.into(), segments }]
+    [Layer {
+        volume: VolumeId::new(1),
+        era: Era::FIRST,
+        size: SIZE.into(),
+        segments,
+        zero_gaps: false,
+    }]
 }
 
 fn parent(cache: &Arc<ParentCache>, history: u64) -> CachedParent {
