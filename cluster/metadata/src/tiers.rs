@@ -190,7 +190,9 @@ impl MetaState {
             )));
         }
 
-        let Some(old) = volume.tier() else {
+        // Once all is fetched from a backup, its pin is gone, and there is nothing to copy.
+        let counts = |tier: &&Tier| tier.backup_layer().is_none() || self.needs_tier(volume, tier);
+        let Some(old) = volume.tier().filter(counts) else {
             // A snapshot that is being cut may still get cold data.
             let since = self.oldest_open_era(volume);
             return Ok(Tier { since, ..Tier::inherited(new, TierMode::On, false) });

@@ -248,6 +248,21 @@ fn a_copy_gives_a_restored_file_system_a_folder_of_its_own() {
 }
 
 #[test]
+fn a_restored_file_system_that_has_fetched_all_gets_a_tier_without_a_copy() {
+    let mut lab = Lab::with_file_systems();
+    let id = lab.restore_beside("b");
+    lab.fetch_all(id);
+    assert!(!lab.pins_backup_for("b"));
+
+    let settings = TierSettings { folder: "c/tier-2".into(), ..settings(1) };
+    lab.apply(Command::Tier(id, TierCommand::Copy { settings, now_ms: lab.now })).unwrap();
+    let tier = lab.tier(id).unwrap();
+    assert_eq!((tier.mode, tier.is_foreign, tier.backup_layer()), (TierMode::On, false, None));
+    assert_eq!(tier.settings.folder, "c/tier-2");
+    assert!(lab.state.task_table().open.values().all(|task| task.work.kind() != "copy_tier"));
+}
+
+#[test]
 fn a_snapshot_from_before_the_copy_keeps_the_pin() {
     let mut lab = Lab::with_file_systems();
     let id = lab.restore_beside("b");
