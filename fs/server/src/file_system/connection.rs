@@ -345,11 +345,15 @@ fn queue(
     permit: OwnedSemaphorePermit,
 ) -> Result<(), ConnectionError> {
     let queued = Queued { operation, wait_for_space: None, permit };
-    shared.update_quietly(|engine| {
+    let has_passed_turn = shared.update_quietly(|engine| {
         engine.mounts.all.get_mut(&id).ok_or(ConnectionError::Gone)?.queue.push_back(queued);
         while requests::advance(engine, id, Moment::now()) {}
-        Ok(())
-    })
+        Ok::<_, ConnectionError>(engine.mounts.contended_names.take_passed_turn())
+    })?;
+    if has_passed_turn {
+        shared.update(|_| ());
+    }
+    Ok(())
 }
 
 /// Judges a hello. The verdict is true once the open batch is committed.

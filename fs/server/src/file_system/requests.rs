@@ -419,7 +419,10 @@ impl Execution<'_> {
     }
 
     fn query(&mut self, id: u64, query: &Query) -> Result<Outcome, Error> {
+        // One that is sent again must not block a repeated open, which the cleaner's question
+        // about orphans has to follow.
         if let Query::Lookup(link) = query
+            && self.engine.mounts.all.get(&self.mount).is_some_and(|mount| mount.is_ready)
             && self.engine.mounts.contended_names.must_wait(link, self.mount, self.now)
         {
             return Ok(Outcome::Blocked);

@@ -53,6 +53,9 @@ impl Shared {
         let mut busy = engine.mounts.ids_of(|mount| mount.has_work());
         while !busy.is_empty() {
             busy.retain(|id| requests::advance(engine, *id, Moment::now()));
+            if engine.mounts.contended_names.take_passed_turn() {
+                busy = engine.mounts.ids_of(|mount| mount.has_work());
+            }
         }
         self.changed.notify_waiters();
         value

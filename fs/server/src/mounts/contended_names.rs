@@ -35,25 +35,28 @@ impl Contention {
 }
 
 #[derive(Default)]
-pub(crate) struct ContendedNames(HashMap<Link, Contention>);
+pub(crate) struct ContendedNames {
+    all: HashMap<Link, Contention>,
+    has_passed_turn: bool,
+}
 
 impl ContendedNames {
     pub(crate) fn note_race(&mut self, link: &Link, now: Moment) {
         let until = now + CONTENTION;
-        if let Some(name) = self.0.get_mut(link) {
+        if let Some(name) = self.all.get_mut(link) {
             name.until = until;
-        } else if self.0.len() < NAMES_MAX {
-            self.0.insert(link.clone(), Contention { until, turn: None, next: None });
+        } else if self.all.len() < NAMES_MAX {
+            self.all.insert(link.clone(), Contention { until, turn: None, next: None });
         }
     }
 
     pub(crate) fn contains(&self, link: &Link) -> bool {
-        self.0.contains_key(link)
+        self.all.contains_key(link)
     }
 
     /// Whether a mount must wait before it looks a name up, or makes it.
     pub(crate) fn must_wait(&mut self, link: &Link, mount: MountId, now: Moment) -> bool {
-        let Some(name) = self.0.get_mut(link) else { return false };
+        let Some(name) = self.all.get_mut(link) else { return false };
         if name.turn.is_some_and(|turn| turn.until <= now) {
             name.end_turn(now);
         }
@@ -67,20 +70,26 @@ impl ContendedNames {
 
     /// After a lookup that has found nothing. A turn for which another mount waits is not renewed.
     pub(crate) fn begin_turn(&mut self, link: &Link, mount: MountId, now: Moment) {
-        if let Some(name) = self.0.get_mut(link).filter(|name| name.next.is_none()) {
+        if let Some(name) = self.all.get_mut(link).filter(|name| name.next.is_none()) {
             name.turn = Some(Turn { mount, until: now + TURN });
         }
     }
 
     /// After any other lookup, and after an attempt to make the name.
     pub(crate) fn end_turn(&mut self, link: &Link, now: Moment) {
-        if let Some(name) = self.0.get_mut(link) {
+        if let Some(name) = self.all.get_mut(link) {
+            self.has_passed_turn |= name.next.is_some();
             name.end_turn(now);
         }
     }
 
+    /// Whether a request has passed a turn to a waiting mount since the last call.
+    pub(crate) fn take_passed_turn(&mut self) -> bool {
+        std::mem::take(&mut self.has_passed_turn)
+    }
+
     pub(super) fn expire(&mut self, now: Moment) {
-        self.0.retain(|_, name| name.until > now);
+        self.all.retain(|_, name| name.until > now);
     }
 }
 
@@ -106,6 +115,9 @@ mod tests {
 
         let later = start + TURN;
         assert!(names.must_wait(&link, POLLER, later) && !names.must_wait(&link, CREATOR, later));
+        names.end_turn(&link, later);
+        assert!(names.take_passed_turn() && !names.take_passed_turn());
+
         names.expire(start + CONTENTION);
         assert!(!names.contains(&link));
     }
