@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::Command;
 use crate::command::mirrors::Round;
-use crate::command::snapshots::{NewVolume, SnapshotCommand};
+use crate::command::snapshots::{NewClone, NewVolume, SnapshotCommand};
 use crate::moves::lab::{Lab, SIZE, nvme_export};
 use crate::record::file_systems::FileSystem;
 use crate::record::mirrors::{Content, PointId, Position};
@@ -365,6 +365,35 @@ fn from_level_7_on_a_promoted_file_system_has_a_generation_that_the_other_site_l
     let point = b.0.point_of(b.mirror()).expect("a point");
     b.0.order_rollback(point[0]);
     assert_eq!(generation(&b), first + b.row("prod/db").epoch.get(), "a rollback still raises it");
+}
+
+/// A restored backup is a clone too.
+#[test]
+fn from_level_7_on_a_clone_has_a_generation_that_other_clusters_lack() {
+    let cloned = |cluster: &str, level| {
+        let (_, mut b) = pair();
+        b.0.counters.cluster = cluster.to_owned();
+        b.0.counters.level = level;
+        let (row, point) = (b.row("prod/db"), b.0.point_of(b.mirror()).expect("a point"));
+
+        let mut clone = NewClone {
+            name: "drill".parse().expect("a name"),
+            size: spline_types::limits::FILE_SYSTEM_BYTES_MIN.max(SIZE),
+            block_size: row.block_size,
+            on_unavailable: spline_types::OnUnavailable::Wait,
+            source: crate::record::snapshots::Source::Volume(row.id),
+            layer: b.0.as_layer(point[0]).expect("a layer"),
+            places: Vec::new(),
+            attributes: Default::default(),
+            now_ms: 1,
+        };
+        clone.attributes.file_system = Some(FileSystem::default());
+        b.0.create_clone(&clone).expect("cloned");
+        b.row("drill").file_system().generation
+    };
+
+    assert_eq!(cloned("b", Level::MIRRORS), 0);
+    assert_ne!(cloned("b", Level::SPACE), cloned("c", Level::SPACE));
 }
 
 #[test]

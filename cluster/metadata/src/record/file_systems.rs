@@ -8,7 +8,7 @@ use spline_types::VolumeKind;
 pub struct FileSystem {
     /// Mounts end when this changes. It is the epoch of the last rollback, loss or adoption, so
     /// that restored metadata can learn that of a rollback from the copysets. From level 7 on,
-    /// the highest 16 bits of a copy from another cluster are the mark of this one.
+    /// the highest 16 bits of a standby, a clone or a restore are the mark of this cluster.
     pub generation: u64,
     /// It was created empty, and no server has reported a superblock.
     pub may_format: bool,

@@ -128,6 +128,8 @@ impl MetaState {
             self.change_volume(id, |volume| volume.loss = Some(loss));
         }
         self.inherit_limits(clone.layer.id.volume, id);
+        // Its content may be from another cluster: that of a backup, or of a standby.
+        self.mark_generations(&[id]);
         self.flatten_if_deep(id, now_ms);
         Ok(id)
     }
