@@ -166,7 +166,9 @@ impl Cluster {
         mut needs: BTreeMap<CopysetId, LogNeeds>,
     ) {
         self.context.meta_log.peek(|state| {
-            let is_its = |it: &&Volume| it.epoch == epoch && it.session.is_none();
+            // A session that was taken gets no stamp, so later sessions would not outdate this.
+            let is_its =
+                |it: &&Volume| it.epoch == epoch && it.session.is_none() && !it.lineage.taken;
             let Some(row) = state.volume(volume).filter(is_its) else { return };
             needs.retain(|copyset, _| state.copyset(*copyset).is_some());
             let evidence = ClosedEvidence { earlier, closed: row.stamps.closed, needs };
