@@ -10,7 +10,7 @@ use super::volume::{
 };
 use crate::busy::Busy;
 use crate::pods::pair_dir;
-use crate::program::run;
+use crate::program::{self, run};
 use crate::status::{internal, of_cluster};
 use rustix::process::Gid;
 use spline_rpc::csi as pb;
@@ -165,7 +165,7 @@ impl SharedVolume {
         });
 
         match tokio::time::timeout(ANSWER_LIMIT, question).await {
-            Ok(Ok(told)) => told.map_or_else(Answer::Failed, Answer::Usage),
+            Ok(Ok(answer)) => answer,
             _ => Answer::Silent,
         }
     }
@@ -185,11 +185,21 @@ fn mount_at(at: &Path) -> Result<Option<Entry>, Status> {
     Ok(mount_table::read()?.into_iter().rfind(|mount| mount.path == at))
 }
 
-async fn usage_at(at: PathBuf) -> Result<Vec<pb::VolumeUsage>, Status> {
+async fn usage_at(at: PathBuf) -> Answer {
     // In a thread, a call that waits for the cluster would keep this process from ending.
     let format = ["--file-system", "--format=%S %b %f %a %c %d"];
-    let line = run(Command::new("stat").args(format).arg(at)).await?;
+    let mut stat = Command::new("stat");
+    let ended = program::output(stat.args(format).arg(at)).await;
 
+    // A program that could not start, or was killed, has learned nothing about the mount.
+    let Some(output) = ended.ok().filter(|it| it.status.code().is_some()) else {
+        return Answer::Silent;
+    };
+    let told = program::text(&stat, &output).and_then(|line| usage_in(&line));
+    told.map_or_else(Answer::Failed, Answer::Usage)
+}
+
+fn usage_in(line: &str) -> Result<Vec<pb::VolumeUsage>, Status> {
     let numbers: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
     let [block, total, free, available, files, free_files] = numbers[..] else {
         return Err(internal(format!("stat has printed {line:?}")));
