@@ -26,7 +26,11 @@ pub(crate) enum Verdict {
     Reply(Reply),
     /// The cache has the attributes that are asked for.
     Show(Leased),
-    Ask { handle: Option<HandleId>, purpose: Purpose, operation: Operation },
+    Ask {
+        handle: Option<HandleId>,
+        purpose: Purpose,
+        operation: Operation,
+    },
     Interrupt(u64),
 }
 

@@ -39,7 +39,11 @@ pub(crate) struct Invalidations {
 }
 
 impl Invalidations {
-    pub(crate) fn begin(&mut self, kernel: &mut dyn Kernel, invalidation: Invalidation) -> Position {
+    pub(crate) fn begin(
+        &mut self,
+        kernel: &mut dyn Kernel,
+        invalidation: Invalidation,
+    ) -> Position {
         self.begun += 1;
         kernel.invalidate(invalidation);
         Position(self.begun)

@@ -67,6 +67,10 @@ struct File {
     size_max: u64,
     /// Those that the kernel has.
     permissions: Permissions,
+    /// They have changed, and a write may have overtaken the reply that said so.
+    has_new_permissions: bool,
+    /// Another mount has changed it since it was opened.
+    is_shared: bool,
     /// It was read or written since its pages were last dropped.
     may_have_pages: bool,
     /// Those pages lack a change.
@@ -82,6 +86,8 @@ struct File {
     withheld_calls_left: u64,
     /// The last invalidation of a refresh.
     refreshed_at: Position,
+    /// The last one that stores a byte.
+    stored_at: Position,
 }
 
 impl File {
@@ -149,6 +155,7 @@ impl Pages {
         if sharing == Sharing::One {
             file.size_min = if is_size_known { attributes.size } else { 0 };
             file.size_max = attributes.size;
+            (file.has_new_permissions, file.is_shared) = (false, false);
             if !keeps_pages {
                 file.note_dropped();
             }
@@ -167,7 +174,7 @@ impl Pages {
     /// For a change that the kernel has made to its pages, which a refresh under way may undo.
     pub(crate) fn note_change(&mut self, ino: Ino, invalidations: &Invalidations) {
         if let Some(file) = self.files.get_mut(&ino) {
-            file.is_stale |= !invalidations.has_finished(file.refreshed_at);
+            file.is_stale |= !invalidations.has_finished(file.stored_at);
         }
     }
 
@@ -179,16 +186,25 @@ impl Pages {
     }
 
     /// For the reply to a change of attributes, which the kernel never ignores.
-    pub(crate) fn note_taken(&mut self, attributes: &Attributes) {
+    pub(crate) fn note_taken(&mut self, attributes: &Attributes, invalidations: &Invalidations) {
         if let Some(file) = self.files.get_mut(&attributes.ino) {
-            (file.size_min, file.size_max) = (attributes.size, attributes.size);
+            let may_grow = !invalidations.has_finished(file.stored_at);
+            file.size_min = attributes.size;
+            file.size_max = attributes.size.max(if may_grow { file.size_max } else { 0 });
+            file.has_new_permissions = false;
             (file.permissions, file.withheld_calls_left) = (Permissions::of(attributes), 0);
         }
     }
 
     /// Takes note of attributes from the server.
-    pub(crate) fn observe(&mut self, &Attributes { ino, version, size, .. }: &Attributes, by: Cause) {
-        let Some(file) = self.files.get_mut(&ino).filter(|it| it.version != version) else { return };
+    pub(crate) fn observe(
+        &mut self,
+        &Attributes { ino, version, size, .. }: &Attributes,
+        by: Cause,
+    ) {
+        let Some(file) = self.files.get_mut(&ino).filter(|it| it.version != version) else {
+            return;
+        };
         let had_size = file.size_min == file.size;
         // Otherwise the kernel expects an append in the wrong place.
         let is_own = by != Cause::NoChange
@@ -197,6 +213,7 @@ impl Pages {
         (file.version, file.size, file.withheld_calls_left) = (version, size, 0);
         if !is_own {
             file.is_stale |= file.may_have_pages;
+            file.is_shared = true;
             return;
         }
 
@@ -204,7 +221,7 @@ impl Pages {
         if had_size {
             file.size_min = size;
         }
-        if by != Cause::OtherChange && file.may_have_pages {
+        if by != Cause::OtherChange && file.may_have_pages && !file.has_new_permissions {
             file.withheld_calls_left = size.div_ceil(BLOCK_BYTES) * WITHHELD_CALLS_PER_BLOCK;
         }
     }
@@ -223,6 +240,7 @@ impl Pages {
         let (size, permissions) = (attributes.size, Permissions::of(attributes));
         let file = self.file(attributes, sharing);
         let needs_refresh = file.needs_refresh(size, invalidations);
+        file.has_new_permissions |= permissions != file.permissions;
 
         // Only a reply can give the kernel other permissions or a smaller size.
         if needs_refresh && sharing != Sharing::Closed {
@@ -259,7 +277,8 @@ impl Pages {
         }
         let file = self.file(attributes, sharing);
         let needs_refresh = file.needs_refresh(attributes.size, invalidations);
-        let is_wanted = if needs_refresh { sharing != Sharing::Closed } else { file.withheld_calls_left > 0 };
+        let is_wanted =
+            if needs_refresh { sharing != Sharing::Closed } else { file.withheld_calls_left > 0 };
         is_wanted && !file.is_shrinking && Permissions::of(attributes) == file.permissions
     }
 
@@ -282,13 +301,24 @@ impl Pages {
 
     /// Whether a mapping may have data from this offset on that the server lacks.
     pub(crate) fn may_be_dirty(&self, ino: Ino, offset: u64) -> bool {
-        let may_be_dirty = |it: &File| it.may_be_mapped && it.may_have_pages && offset < it.size_max;
+        let may_be_dirty =
+            |it: &File| it.may_be_mapped && it.may_have_pages && offset < it.size_max;
         self.files.get(&ino).is_none_or(may_be_dirty)
     }
 
     /// Whether the kernel may have a smaller size.
     pub(crate) fn lacks_size(&self, attributes: &Attributes) -> bool {
         self.files.get(&attributes.ino).is_some_and(|file| file.size_min < attributes.size)
+    }
+
+    /// Whether its last byte may be newer in a mapping than at the server. A mapping of a file that
+    /// other mounts write has no such promise.
+    pub(crate) fn may_map_last_byte(&self, attributes: &Attributes, has_writer: bool) -> bool {
+        self.files.get(&attributes.ino).is_some_and(|file| {
+            file.may_be_mapped
+                && !file.is_shared
+                && (has_writer || attributes.size <= file.size_max)
+        })
     }
 
     /// Whether the file has become shorter than in these attributes.
@@ -328,9 +358,11 @@ impl Pages {
         let offset = size - 1;
         file.may_have_pages = true;
         file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, offset, byte });
+        file.stored_at = file.refreshed_at;
         // The byte may be older than the page that it lands in.
         if file.version != version {
-            file.refreshed_at = invalidations.begin(kernel, Invalidation::PagesFrom { ino, offset });
+            file.refreshed_at =
+                invalidations.begin(kernel, Invalidation::PagesFrom { ino, offset });
         }
     }
 

@@ -37,8 +37,13 @@ enum Step {
     /// for a cold read would hold up those of all other files.
     AwaitsReads(ChangeNumber),
     /// Only data can raise the kernel's size, so the server is asked for the file's last byte.
-    AwaitsByte { until: Moment },
-    AwaitsKernel { position: Position, until: Moment },
+    AwaitsByte {
+        until: Moment,
+    },
+    AwaitsKernel {
+        position: Position,
+        until: Moment,
+    },
     AskedAgain,
 }
 
@@ -146,6 +151,10 @@ impl Refresh {
             }
             let sharing = cx.state.handles.sharing(file.ino);
             cx.pages.drop_all(&file, sharing, cx.invalidations, cx.kernel);
+        }
+        let has_writer = cx.state.handles.of(file.ino).any(|handle| handle.has_written);
+        if cx.pages.may_map_last_byte(&file, has_writer) {
+            cx.pages.grow(&file, None, cx.invalidations, cx.kernel);
         }
         if !cx.pages.lacks_size(&file) || cx.is_changing(file.ino) {
             return Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)));

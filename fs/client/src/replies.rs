@@ -329,7 +329,7 @@ impl Replies<'_> {
                 return Ok(reply);
             }
             (Operation::Change(Change::SetAttributes { .. }), _) => {
-                self.pages.note_taken(&first?.attributes);
+                self.pages.note_taken(&first?.attributes, self.invalidations);
                 Reply::Attributes { attributes: first?.attributes, timeout: Duration::ZERO }
             }
             (Operation::Query(_), Ok(Value::Inode(_))) => {

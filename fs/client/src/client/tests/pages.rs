@@ -132,9 +132,33 @@ fn the_mtime_of_an_own_write_is_withheld_while_the_pages_are_worth_it() {
     scene.serve();
 
     let calls = [(); 5].map(|()| scene.ask(Query::Attributes(FILE)));
-    assert_eq!(calls.map(|it| scene.may_cache(it) == Some(true)), [false, false, false, false, true]);
+    assert_eq!(
+        calls.map(|it| scene.may_cache(it) == Some(true)),
+        [false, false, false, false, true]
+    );
     assert_eq!(scene.client.kernel.invalidated_attributes, 4);
     assert_eq!(scene.client.kernel.invalidations, []);
+}
+
+#[test]
+fn no_byte_is_stored_into_a_file_that_only_this_mount_may_map() {
+    let mut scene = Scene::with_size(10);
+    scene.client.pages.note_short_read(FILE, 0);
+    let call = scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.may_cache(call), Some(false));
+    assert_eq!(scene.client.kernel.invalidations, []);
+}
+
+#[test]
+fn nothing_is_withheld_after_another_mount_has_changed_the_mode() {
+    let mut scene = Scene::with_size(10);
+    scene.file.mode = Mode::new(FileType::Regular, 0o600);
+    for _ in 0..2 {
+        scene.client.write(scene.handle, Some(0));
+        scene.serve();
+        let call = scene.ask(Query::Attributes(FILE));
+        assert_eq!(scene.may_cache(call), Some(true));
+    }
 }
 
 #[test]
@@ -142,7 +166,10 @@ fn a_seek_over_a_hole_is_asked_again_when_mapped_pages_are_written_back() {
     let mut scene = Scene::with_size(10);
     let seek = || Query::Seek { ino: FILE, offset: 2, finds_hole: false };
     let call = scene.ask(seek());
-    assert_eq!(scene.client.kernel.invalidations, [Invalidation::PagesFrom { ino: FILE, offset: 2 }]);
+    assert_eq!(
+        scene.client.kernel.invalidations,
+        [Invalidation::PagesFrom { ino: FILE, offset: 2 }]
+    );
     assert_eq!(scene.client.kernel.replies.get(&call), None);
 
     scene.file.version += 1;
