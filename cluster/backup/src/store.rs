@@ -124,6 +124,7 @@ pub struct Store {
     /// Its location, for messages.
     pub(crate) name: Arc<str>,
     pub(crate) metrics: Metrics,
+    pub(crate) is_directory: bool,
     uploads: Arc<TransferWindow>,
     downloads: Arc<TransferWindow>,
     watchdog: Watchdog,
@@ -154,7 +155,8 @@ impl Store {
             Address::Directory(path) => Arc::new(directory::Directory(path.clone())),
             Address::S3(bucket) => Arc::new(s3::S3::new(bucket, keys, Arc::new(renewed))?),
         };
-        Ok(Self::new(backend, &location.to_string(), metrics))
+        let is_directory = matches!(location.0, Address::Directory(_));
+        Ok(Self { is_directory, ..Self::new(backend, &location.to_string(), metrics) })
     }
 
     pub(crate) fn new(backend: Arc<dyn Backend>, name: &str, metrics: &Metrics) -> Self {
@@ -163,6 +165,7 @@ impl Store {
             backend,
             name: name.into(),
             metrics: metrics.clone(),
+            is_directory: false,
             uploads,
             downloads,
             watchdog: Watchdog::default(),

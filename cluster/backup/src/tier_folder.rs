@@ -76,6 +76,11 @@ impl TierFolder {
         self.store.silent_for()
     }
 
+    /// Whether its store is one, which may be unmounted or get a new path at any time.
+    pub fn is_directory(&self) -> bool {
+        self.store.is_directory
+    }
+
     fn key(&self, name: impl std::fmt::Display) -> String {
         format!("{}{name}", self.path)
     }
@@ -96,6 +101,24 @@ impl TierFolder {
         let frames = self.frames(object)?;
         let sealed = aside(move || frames.seal(&parts)).await?.ok_or_else(cipher_failed)?;
         self.store.put(&self.key(object), &sealed).await
+    }
+
+    /// Checks that an object which was just uploaded lies on the disk that has its owner's mark.
+    pub async fn confirm_disk(&self, object: TierObject) -> Result<()> {
+        if !self.is_directory() {
+            return Ok(());
+        }
+
+        let (store, key) = (&self.store, self.key(object));
+        let is_own = self.ownership(&[object.owner]).await? == Ownership::Own;
+        if is_own && store.repeat("get", || store.backend.length(&key)).await?.is_some() {
+            return Ok(());
+        }
+        Err(Error::Unavailable(format!(
+            "its disk or the tier's owner has changed during an upload, check what is mounted: \
+             store={}",
+            store.name
+        )))
     }
 
     /// Downloads a range of an object's data. It begins with a frame, and ends with one.
@@ -249,7 +272,12 @@ mod tests {
         let object = TierObject { id: 0x13, owner, era: 1, version: TIER_VERSION };
         assert_eq!(folder.ownership(&[owner]).await?, Ownership::Missing);
         folder.claim(owner).await?;
+        assert!(folder.confirm_disk(object).await.is_err(), "it went to another disk");
         folder.put(object, vec!["data".into()]).await?;
+        folder.confirm_disk(object).await?;
+        folder.release().await?;
+        assert!(folder.confirm_disk(object).await.is_err(), "this is another disk");
+        folder.claim(owner).await?;
 
         let mark = std::fs::read(dir.path().join("spline1/c/tier-1/owner")).unwrap();
         assert_eq!(mark, b"spline-tier 1\n00000000000000ab\n");

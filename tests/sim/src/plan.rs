@@ -342,7 +342,8 @@ impl Plan {
         }
 
         let history = [Snapshot, DeleteSnapshot, RollBack, RollBack, EndTier, RestoreMetadata];
-        let steps = [mixture(&history), disturbances, vec![Snapshot; 3]].concat();
+        let history = mixture(&[&history[..], &[LoseObjects]].concat());
+        let steps = [history, disturbances, vec![Snapshot; 3]].concat();
         let plan = Self {
             duration: plan.duration * 3,
             has_tier_history: true,

@@ -6,7 +6,7 @@ use super::tiering::{ReadStream, TierResult, WantedCopy};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use spline_backup::Urgency;
-use spline_files::Ino;
+use spline_files::{Ino, MountId};
 use spline_tree::{FileRange, ReadPlan, StoredExtent};
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ const COPY_BYTES_MAX: u64 = 64 << 20;
 /// Begins a read of hot and cold data. `asked_bytes` may reach beyond the end of the file.
 pub(super) fn read(
     engine: &mut Engine,
+    mount: MountId,
     ino: Ino,
     offset: u64,
     asked_bytes: u32,
@@ -47,12 +48,20 @@ pub(super) fn read(
     want_copy(engine, FileRange::around(ino, range.start));
     want_copy(engine, FileRange::around(ino, range.end - 1));
 
+    let asked = FileRange { ino, range: offset..offset + u64::from(asked_bytes) };
+    let (waiting, metrics) =
+        (engine.tier.waiting_reads(mount), Arc::clone(&engine.opening.metrics));
+    let refusal = async move {
+        waiting.until_refused(asked).await;
+        metrics.tier_refused_reads.inc();
+    };
+
     let folder = Arc::clone(&engine.tier.downloads.folder);
     Box::pin(async move {
         let parts = tokio::select! {
             biased;
             parts = downloads => parts.into_iter().collect::<Result<Vec<_>, _>>()?,
-            error = folder.end_of_patience(asked_bytes as usize) => return Err(error.into()),
+            error = folder.end_of_patience(refusal) => return Err(error.into()),
         };
         let mut data = match (hot, &parts[..]) {
             (None, [whole]) => return Ok(whole.clone()),

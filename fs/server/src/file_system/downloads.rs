@@ -5,8 +5,8 @@ use crate::storage::VolumeIo;
 use crate::tier_link::TierLink;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use spline_backup::{Error, FRAME_BYTES, TierFolder, TierObject, TierOwner, Urgency};
-use spline_files::limits::{REQUEST_WEIGHT_MIN, WINDOW_BYTES};
 use spline_tree::{Object, ObjectId, ObjectName, StoredExtent, TierPlace};
 use spline_types::Fault;
 use spline_types::lock::Mutex;
@@ -40,8 +40,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 const FAILURE_STALLS_FOR: Duration = Duration::from_secs(15);
 /// For so long the status shows a failure that no success has followed.
 const FAILURE_SHOWN_FOR: Duration = Duration::from_mins(10);
-/// Reads that may wait for a stalled store, by their weight. More would fill a mount's window.
-const WAITING_BYTES_MAX: usize = WINDOW_BYTES / 5;
+/// Downloads of one verification that run at once.
+const VERIFIED_AT_ONCE: usize = 8;
 /// A part is copied if it would keep so many times its bytes in memory.
 const COPIED_SHARE: usize = 4;
 
@@ -85,6 +85,10 @@ struct Failure {
 struct Line {
     place: Option<TierPlace>,
     folder: Option<TierFolder>,
+    /// Rises when the folder must be opened anew.
+    generation: u64,
+    /// The store may have lost objects, or have another path.
+    needs_listing: bool,
     /// Those who are opening the folder keep this alive.
     opening_since: Weak<Instant>,
     failure: Option<Failure>,
@@ -96,7 +100,6 @@ pub(super) struct Folder {
     line: Mutex<Line>,
     awaited: Semaphore,
     background: Semaphore,
-    waiting_reads: Semaphore,
 }
 
 impl Folder {
@@ -108,19 +111,39 @@ impl Folder {
 
     /// Asks the metadata server, and checks the store's place again.
     pub(super) async fn open(&self) -> Result<TierFolder, Error> {
+        let generation = self.line.lock().generation;
         let place = self.line.lock().place.clone();
         let place = place.ok_or_else(|| Error::NotFound("the file system has no tier".into()))?;
 
         let since =
             self.line.lock().opening_since.upgrade().unwrap_or_else(|| Arc::new(Instant::now()));
         self.line.lock().opening_since = Arc::downgrade(&since);
-        let opened = self.link.open(place.clone()).await;
+        let opened = self.link.open(place).await?;
 
         let mut line = self.line.lock();
-        if line.place == Some(place) {
-            line.folder = opened.as_ref().ok().cloned();
+        if line.generation == generation {
+            line.folder = Some(opened.clone());
         }
-        opened
+        Ok(opened)
+    }
+
+    /// For new orders, with which the store may have got a new path.
+    pub(super) fn forget(&self) {
+        let mut line = self.line.lock();
+        line.generation += 1;
+        line.folder = None;
+        line.needs_listing = true;
+    }
+
+    pub(super) fn needs_listing(&self) -> bool {
+        self.line.lock().needs_listing
+    }
+
+    /// `has_recovered`: the objects that the listing before this one has missed are back.
+    pub(super) fn note_listing(&self, has_recovered: bool) {
+        let mut line = self.line.lock();
+        line.needs_listing = false;
+        line.failure.take_if(|it| has_recovered && concerns_one_object(&it.error));
     }
 
     /// For how long requests have been waiting without any progress.
@@ -148,17 +171,14 @@ impl Folder {
         shown.map(|failure| failure.error.clone())
     }
 
-    /// Returns when a read should fail: it is one too many for a stalled store, or has waited for
-    /// too long.
-    pub(super) async fn end_of_patience(&self, read_bytes: usize) -> Error {
+    /// Returns when a read should fail: it has waited for too long, or is one too many. `refusal`
+    /// decides the latter, and begins only when the store has stalled.
+    pub(super) async fn end_of_patience(&self, refusal: impl Future<Output = ()>) -> Error {
         let is_crowded = async {
             while !self.is_stalled() {
                 sleep(RETRY_PAUSE).await;
             }
-            let weight = read_bytes.max(REQUEST_WEIGHT_MIN) as u32;
-            if let Ok(_permit) = self.waiting_reads.try_acquire_many(weight) {
-                std::future::pending().await
-            }
+            refusal.await
         };
 
         let too_many = |()| Error::Unavailable("too many reads wait for the store".into());
@@ -177,11 +197,7 @@ impl Folder {
         let attempts = async {
             let _turn = turn.acquire().await;
             loop {
-                let read = async {
-                    let folder = self.get().await?;
-                    folder.read(key_of(unit.object), unit.start..unit.end, urgency).await
-                };
-                match self.noted(read.await) {
+                match self.noted(self.read(unit, urgency).await) {
                     Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
                     result => return result,
                 }
@@ -203,9 +219,52 @@ impl Folder {
         }
     }
 
+    /// A directory may have a new path, or be unmounted. So its failure counts only after a look
+    /// at the store's marker.
+    async fn read(&self, unit: Unit, urgency: Urgency) -> Result<Bytes, Error> {
+        let (key, known) = (key_of(unit.object), self.get().await?);
+        let read = known.read(key, unit.start..unit.end, urgency).await;
+        if read.is_ok() || !known.is_directory() {
+            return read;
+        }
+
+        let checked = self.open().await?;
+        checked.read(key, unit.start..unit.end, urgency).await
+    }
+
+    /// Downloads extents, even if a download of them is kept. Returns the objects that are
+    /// missing, damaged or archived.
+    pub(super) async fn verify(
+        &self,
+        extents: Vec<StoredExtent>,
+    ) -> Result<BTreeSet<ObjectId>, Error> {
+        let mut reads = stream::iter(merged_frames(&extents))
+            .map(|unit| async move {
+                (unit, self.noted(self.read(unit, Urgency::Background).await).map(drop))
+            })
+            .buffer_unordered(VERIFIED_AT_ONCE);
+
+        let mut lost = BTreeSet::new();
+        while let Some((unit, read)) = reads.next().await {
+            match read {
+                Err(error) if concerns_one_object(&error) => _ = lost.insert(unit.object.id),
+                read => read?,
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Downloads the last frame of an object, which a short one lacks too.
+    pub(super) async fn verify_end(&self, object: Object) -> Result<(), Error> {
+        let unit = unit_at(object, object.length.saturating_sub(1), FRAME_BYTES);
+        self.noted(self.read(unit, Urgency::Background).await).map(drop)
+    }
+
     /// Damage stays in the status although other objects can be read.
     fn noted(&self, result: Result<Bytes, Error>) -> Result<Bytes, Error> {
-        let failure = &mut self.line.lock().failure;
+        let mut line = self.line.lock();
+        line.needs_listing |= matches!(result, Err(Error::Damaged(_)));
+        let failure = &mut line.failure;
         match &result {
             Ok(_) => drop(failure.take_if(|it| !concerns_one_object(&it.error))),
             Err(error) => *failure = Some(Failure { error: error.clone(), at: Instant::now() }),
@@ -239,14 +298,15 @@ impl Downloads {
             line: Mutex::new(Line { place, ..Line::default() }),
             awaited: Semaphore::new(PARALLEL),
             background: Semaphore::new(PARALLEL),
-            waiting_reads: Semaphore::new(WAITING_BYTES_MAX),
         };
         Self { folder: Arc::new(folder), io, entries: BTreeMap::new() }
     }
 
     /// For new settings, with which the store may have changed too.
     pub(super) fn reopen(&mut self, place: Option<TierPlace>) {
-        *self.folder.line.lock() = Line { place, ..Line::default() };
+        let mut line = self.folder.line.lock();
+        let (generation, needs_listing) = (line.generation + 1, line.needs_listing);
+        *line = Line { place, generation, needs_listing, ..Line::default() };
     }
 
     /// Begins to download extents. The result has the data of each, in their order.
@@ -350,6 +410,29 @@ fn units_of(stored: &StoredExtent, unit_bytes: u64) -> impl Iterator<Item = Unit
     let (Range { start, end }, object) = (stored.extent.in_object(), stored.object);
     (start / unit_bytes..end.div_ceil(unit_bytes))
         .map(move |index| unit_at(object, index * unit_bytes, unit_bytes))
+}
+
+/// The frames of extents, in few units.
+fn merged_frames(extents: &[StoredExtent]) -> Vec<Unit> {
+    let mut all = BTreeSet::new();
+    for stored in extents {
+        all.extend(units_of(stored, AHEAD_UNIT_BYTES).map(|unit| unit.frames_of(*stored)));
+    }
+
+    let mut merged: Vec<Unit> = Vec::new();
+    for unit in all {
+        match merged.last_mut() {
+            Some(last)
+                if last.object == unit.object
+                    && unit.start <= last.end
+                    && unit.end <= last.start + AHEAD_UNIT_BYTES =>
+            {
+                last.end = last.end.max(unit.end);
+            }
+            _ => merged.push(unit),
+        }
+    }
+    merged
 }
 
 fn unit_at(object: Object, offset: u64, unit_bytes: u64) -> Unit {

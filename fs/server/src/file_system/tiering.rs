@@ -1,15 +1,19 @@
 //! What a file system remembers of the work on its tier. All that must last is in its rows.
 
+mod waiting_reads;
+
 use super::downloads::Downloads;
 use crate::storage::{StorageError, VolumeIo};
 use crate::tier_link::{TierLink, TierMode, TierOrder, TierOrders};
-use spline_files::{Errno, Ino};
+use spline_files::{Errno, Ino, MountId};
 use spline_process::clock::Moment;
 use spline_tree::{FileRange, ObjectId, RowError, TierPlace};
 use spline_types::Fault;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use waiting_reads::WaitingReads;
 
 /// Writes wait only so long for a silent store: they hold up the later calls of their mounts.
 const SILENCE_ENDS_WAITS_AFTER: Duration = Duration::from_secs(15);
@@ -24,6 +28,11 @@ pub(super) enum TierError {
          tier NAME --off` at once"
     )]
     TakenOver,
+    #[error(
+        "it has lost objects, put them back; `spline fs check NAME --data` names their files, also \
+         for NAME@SNAPSHOT: objects={objects}, for example {example}"
+    )]
+    Lost { objects: u64, example: spline_backup::Error },
     #[error(
         "the volume is too small for the cold data that is to come back; delete files, or run \
          `spline volume resize NAME SIZE`: needed={0}"
@@ -114,6 +123,10 @@ pub(super) struct Tiering {
     /// The most recent last.
     pub(super) streams: VecDeque<ReadStream>,
     pub(super) copies: VecDeque<WantedCopy>,
+    /// What the last listing has missed.
+    pub(super) loss: Option<TierError>,
+    /// The cold reads of each mount keep its entry alive.
+    waiting_reads: BTreeMap<MountId, Weak<WaitingReads>>,
 }
 
 impl Tiering {
@@ -127,6 +140,8 @@ impl Tiering {
             compact_from: ObjectId(0),
             streams: VecDeque::new(),
             copies: VecDeque::new(),
+            loss: None,
+            waiting_reads: BTreeMap::new(),
         }
     }
 
@@ -151,11 +166,28 @@ impl Tiering {
             && self.downloads.folder.silent_for() < SILENCE_ENDS_WAITS_AFTER
     }
 
+    pub(super) fn waiting_reads(&mut self, mount: MountId) -> Rc<WaitingReads> {
+        if let Some(reads) = self.waiting_reads.get(&mount).and_then(Weak::upgrade) {
+            return reads;
+        }
+
+        let reads = Rc::new(WaitingReads::new());
+        self.waiting_reads.retain(|_, reads| reads.strong_count() > 0);
+        self.waiting_reads.insert(mount, Rc::downgrade(&reads));
+        reads
+    }
+
+    pub(super) fn note_listing(&mut self, loss: Option<TierError>) {
+        self.downloads.folder.note_listing(self.loss.is_some() && loss.is_none());
+        self.loss = loss;
+    }
+
     /// Takes the newest orders. A new tier or new settings get a fresh start.
     pub(super) fn follow_orders(&mut self) {
         let orders = self.link.orders();
         if orders.tier != self.orders.tier {
             self.last_runs.clear();
+            self.downloads.folder.forget();
         }
         self.orders = orders;
     }

@@ -12,12 +12,16 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 const FOLDER: &str = "c/tier-1";
+/// Only the store's own disk has this file.
+const MARKER: &str = "spline1/store.id";
 
 #[derive(Debug)]
 pub(crate) struct DirectoryTier {
     dir: Arc<TempDir>,
     owner: u64,
     pub(crate) mode: Mutex<Option<TierMode>>,
+    /// It is added to the revision.
+    pub(crate) after_seconds: Mutex<u64>,
     /// Their eras. The volume's is the next after the last.
     pub(crate) snapshots: Mutex<Vec<u64>>,
     pub(crate) does_open_hang: watch::Sender<bool>,
@@ -28,7 +32,10 @@ pub(crate) struct DirectoryTier {
 
 impl DirectoryTier {
     pub(crate) fn new(mode: Option<TierMode>) -> Arc<Self> {
-        Self::within(Arc::new(tempfile::tempdir().unwrap()), 1, mode)
+        let tier = Self::within(Arc::new(tempfile::tempdir().unwrap()), 1, mode);
+        std::fs::create_dir(tier.top()).unwrap();
+        std::fs::write(tier.dir.path().join(MARKER), "").unwrap();
+        tier
     }
 
     /// That of another volume in the same store, of which its metadata knows no tier.
@@ -37,14 +44,28 @@ impl DirectoryTier {
     }
 
     fn within(dir: Arc<TempDir>, owner: u64, mode: Option<TierMode>) -> Arc<Self> {
-        let (snapshots, does_open_hang, events, questions) = Default::default();
+        let (after_seconds, snapshots, does_open_hang, events, questions) = Default::default();
         let mode = Mutex::new(mode);
-        Arc::new(Self { dir, owner, mode, snapshots, does_open_hang, events, questions })
+        Arc::new(Self {
+            dir,
+            owner,
+            mode,
+            after_seconds,
+            snapshots,
+            does_open_hang,
+            events,
+            questions,
+        })
+    }
+
+    /// The folder that has all of the store.
+    pub(crate) fn top(&self) -> PathBuf {
+        self.dir.path().join("spline1")
     }
 
     pub(crate) fn objects(&self) -> Vec<PathBuf> {
         let list = |dir| std::fs::read_dir(dir).into_iter().flatten().map(|it| it.unwrap().path());
-        let files = list(self.dir.path().join("spline1").join(FOLDER)).flat_map(list);
+        let files = list(self.top().join(FOLDER)).flat_map(list);
         files.filter(|path| path.extension().is_none()).collect()
     }
 }
@@ -53,9 +74,9 @@ impl TierLink for DirectoryTier {
     fn orders(&self) -> TierOrders {
         let tier = self.mode.lock().map(|mode| {
             let place = TierPlace { store: "cold".into(), folder: FOLDER.into() };
-            let is_on = mode == TierMode::On;
-            let settings = TierSettings { place, after_seconds: 0, keep_seconds: 0, is_on };
-            TierOrder { settings, mode, is_foreign: false, revision: mode as u64 }
+            let (is_on, after_seconds) = (mode == TierMode::On, *self.after_seconds.lock());
+            let settings = TierSettings { place, after_seconds, keep_seconds: 0, is_on };
+            TierOrder { settings, mode, is_foreign: false, revision: mode as u64 + after_seconds }
         });
         TierOrders { tier, must_close_soon: false }
     }
@@ -71,9 +92,11 @@ impl TierLink for DirectoryTier {
     fn open(&self, place: TierPlace) -> BoxFuture<'_, Result<TierFolder, Error>> {
         Box::pin(async move {
             self.does_open_hang.subscribe().wait_for(|hangs| !hangs).await.unwrap();
+            if !self.dir.path().join(MARKER).exists() {
+                return Err(Error::Unavailable("another disk is there".into()));
+            }
             let location = Location::parse(self.dir.path().to_str().unwrap(), None, None)?;
             let store = Store::open(&location, None, &Default::default())?;
-            store.probe().await?;
             TierFolder::new(store, &place.folder, None)
         })
     }

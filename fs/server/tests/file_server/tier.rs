@@ -6,11 +6,13 @@ use crate::rig::*;
 use bytes::Bytes;
 use spline_files::*;
 use spline_fileserver::{Rights, TierEvent, TierMode, TierStatus};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const SIZE: u64 = 1 << 30;
+const DAY_SECONDS: u64 = 24 * 3600;
 
 fn data(seed: u8) -> Bytes {
     (0..200_000_u32).map(|at| (at % 251) as u8 ^ seed).collect()
@@ -32,6 +34,31 @@ impl Server {
 
     async fn until_usage(&self, holds: impl Fn(TierUsage) -> bool) {
         until(|| self.tier_status().usage.is_some_and(&holds)).await;
+    }
+
+    async fn until_obstacle(&self, words: &str) {
+        until(|| self.tier_status().obstacle.is_some_and(|text| text.contains(words))).await;
+    }
+
+    /// New orders also make it list the folder.
+    async fn set_after(&self, tier: &DirectoryTier, seconds: u64) {
+        *tier.after_seconds.lock() = seconds;
+        until(|| self.tier_status().revision == TierMode::On as u64 + seconds).await;
+    }
+
+    /// Fetches all data, which then stays hot.
+    async fn warm(&self, tier: &DirectoryTier) {
+        self.set_after(tier, DAY_SECONDS).await;
+        while !self.walk(WalkAction::Warm).await.cursor.is_empty() {}
+        self.until_usage(|usage| usage.cold_bytes == 0).await;
+    }
+
+    /// The next server has its rows, but none of its downloads and findings.
+    async fn replace(&self, tier: &Arc<DirectoryTier>, mount: &mut Peer) -> Self {
+        mount.query(Query::Sync).await.unwrap();
+        let volume = self.volume.copy();
+        self.volume.is_frozen.send_replace(true);
+        Self::open_with(volume, CLONE, tier.clone())
     }
 
     async fn walk(&self, action: WalkAction) -> WalkStep {
@@ -117,6 +144,129 @@ async fn a_walk_saves_what_the_volume_has_of_a_missing_object() {
     assert_eq!(server.walk(WalkAction::Verify).await.unreadable, []);
     server.until_usage(|usage| usage.cold_bytes >= 400_000).await;
     assert_eq!(mount.query(read(a)).await, Ok(Value::Bytes(data(0))));
+}
+
+fn remove(object: &Path) {
+    std::fs::remove_file(object).unwrap();
+}
+
+fn shorten(object: &Path) {
+    std::fs::File::options().write(true).open(object).unwrap().set_len(300_000).unwrap();
+}
+
+fn alter(object: &Path) {
+    let mut bytes = std::fs::read(object).unwrap();
+    bytes[9] ^= 1;
+    std::fs::write(object, bytes).unwrap();
+}
+
+async fn evict_after(harm: fn(&Path)) {
+    let (first, tier, mut mount, files) = start().await;
+    first.warm(&tier).await;
+    harm(&tier.objects()[0]);
+    first.set_after(&tier, 0).await;
+    first.until_usage(|usage| usage.cold_bytes >= 400_000).await;
+
+    let server = first.replace(&tier, &mut mount).await;
+    let mut mount = server.mount(2).await;
+    for (seed, ino) in (0..).zip(files) {
+        assert_eq!(mount.query(read(ino)).await, Ok(Value::Bytes(data(seed))));
+    }
+}
+
+#[tokio::test]
+async fn an_eviction_drops_nothing_whose_object_is_missing_short_or_altered() {
+    tokio::join!(evict_after(remove), evict_after(shorten), evict_after(alter));
+}
+
+#[tokio::test]
+async fn a_listing_lets_the_volume_keep_what_it_has_of_a_lost_object() {
+    let (server, tier, _mount, _) = start().await;
+    server.warm(&tier).await;
+    remove(&tier.objects()[0]);
+
+    server.set_after(&tier, 2 * DAY_SECONDS).await;
+    server.until_usage(|usage| usage.stored_bytes == usage.dead_bytes).await;
+    assert_eq!(server.tier_status().usage.unwrap().cold_bytes, 0);
+}
+
+#[tokio::test]
+async fn each_server_warns_of_a_lost_object_until_it_is_back() {
+    let (first, tier, mut mount, _) = start().await;
+    let object = tier.objects().remove(0);
+    let bytes = std::fs::read(&object).unwrap();
+    shorten(&object);
+    first.set_after(&tier, DAY_SECONDS).await;
+    first.until_obstacle("names their files, also for NAME@SNAPSHOT: objects=1").await;
+
+    let server = first.replace(&tier, &mut mount).await;
+    let _mount = server.mount(2).await;
+    server.until_obstacle("objects=1").await;
+    std::fs::write(&object, bytes).unwrap();
+    server.set_after(&tier, 2 * DAY_SECONDS).await;
+    let is_listed = |status: TierStatus| status.obstacle.is_none() && !status.next_work.is_zero();
+    until(|| is_listed(server.tier_status())).await;
+}
+
+#[tokio::test]
+async fn a_listing_notices_the_loss_of_an_object_that_only_a_snapshot_needs() {
+    let (server, tier, mut mount, files) = start().await;
+    let object = tier.objects().remove(0);
+    tier.snapshots.lock().push(1);
+    for ino in files {
+        let write = Write { ino, offset: Some(0), clears_setuid: false, data: data(7) };
+        mount.change(Change::Write(write)).await.unwrap();
+    }
+    // The second question follows the record of its death.
+    until(|| *tier.questions.borrow() >= 2).await;
+
+    remove(&object);
+    server.set_after(&tier, DAY_SECONDS).await;
+    server.until_obstacle("objects=1").await;
+}
+
+#[tokio::test]
+async fn a_read_waits_while_another_disk_is_at_the_place_of_the_store() {
+    let (server, tier, mut mount, [a, _]) = start().await;
+    let (top, away) = (tier.top(), tier.top().with_extension("away"));
+    std::fs::rename(&top, &away).unwrap();
+    std::fs::create_dir(&top).unwrap();
+
+    mount.send(&ToServer::Query { id: 0, query: read(a) });
+    server.until_obstacle("another disk").await;
+    std::fs::rename(&away, &top).unwrap();
+    assert_eq!(mount.answer().await, Ok(Value::Bytes(data(0))));
+}
+
+#[tokio::test]
+async fn small_reads_of_a_store_that_hangs_leave_the_kernel_room_and_their_retries_wait() {
+    const WAITING: usize = 32;
+    const PAGE: usize = 4096;
+    let (first, tier, _mount, [ino, _]) = start().await;
+    tier.does_open_hang.send_replace(true);
+    let server = Server::open_with(first.volume.copy(), CLONE, tier.clone());
+    let (mut mount, mut other) = (server.mount(2).await, server.mount(3).await);
+    let ask = |mount: &Peer, length: usize| {
+        let query = Query::Read { ino, offset: 0, length: length as u32 };
+        mount.send(&ToServer::Query { id: 0, query });
+    };
+
+    (0..=WAITING).for_each(|_| ask(&mount, 2 * PAGE));
+    assert_eq!(mount.answer().await, Err(Errno::Io));
+    ask(&other, 2 * PAGE);
+    other.query(Query::Sync).await.unwrap();
+    ask(&mount, PAGE);
+    ask(&mount, 2 * PAGE);
+    assert_eq!(mount.answer().await, Err(Errno::Io));
+
+    tier.does_open_hang.send_replace(false);
+    let mut lengths = Vec::new();
+    for _ in 0..=WAITING {
+        let Ok(Value::Bytes(bytes)) = mount.answer().await else { panic!("{lengths:?}") };
+        lengths.push(bytes.len());
+    }
+    assert!(lengths.contains(&PAGE));
+    assert_eq!(other.answer().await, Ok(Value::Bytes(data(0).slice(..2 * PAGE))));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Copies what files still have of mostly dead objects into a new one. The old ones are then dead.
 
+use super::losses;
 use super::steps::{self, linger, look, step};
 use crate::file_system::downloads::concerns_one_object;
 use crate::file_system::shared::Shared;
@@ -76,12 +77,12 @@ async fn download(shared: &Shared, object: Object) -> TierResult<Vec<(ColdExtent
         shared.update_quietly(|engine| engine.tier.downloads.begin(&stored, Urgency::Background));
 
     let mut downloaded = Vec::new();
-    for (extent, data) in extents.iter().copied().zip(data.await) {
+    for (extent, data) in extents.into_iter().zip(data.await) {
         match data {
             // A copy, because a part would keep its whole download in memory.
             Ok(data) => downloaded.push((extent, Bytes::copy_from_slice(&data))),
             Err(error) if concerns_one_object(&error) => {
-                return steps::drop_cached(shared, extents).await.map(|()| Vec::new());
+                return losses::keep_cached(shared, object.name.id).await.map(|_| Vec::new());
             }
             Err(error) => return Err(error.into()),
         }

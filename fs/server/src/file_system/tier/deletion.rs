@@ -7,7 +7,7 @@
 use super::steps::{self, linger, look, request, step};
 use crate::file_system::downloads::{key_of, name_of};
 use crate::file_system::shared::Shared;
-use crate::file_system::tiering::{TierResult, now_seconds};
+use crate::file_system::tiering::TierResult;
 use crate::tier_link::{SnapshotEras, TierEvent, TierOrder};
 use spline_backup::{SHARDS, TierFolder};
 use spline_tree::{Death, History, Object, ObjectClass, ObjectId};
@@ -15,25 +15,17 @@ use spline_types::Fault;
 use std::time::Duration;
 
 /// Objects in one step.
-const STEP_OBJECTS: usize = 256;
-/// Bounds of [`list_period`].
-const LIST_PERIOD_MIN: Duration = Duration::from_mins(1);
-const LIST_PERIOD_MAX: Duration = Duration::from_hours(7 * 24);
-
-/// Time between two listings. They find what a deposed server has uploaded late.
-pub(super) fn list_period(order: &TierOrder) -> Duration {
-    Duration::from_secs(order.settings.keep_seconds).clamp(LIST_PERIOD_MIN, LIST_PERIOD_MAX)
-}
+pub(super) const STEP_OBJECTS: usize = 256;
 
 /// The volume as the metadata server has just described it.
-struct Present {
+pub(super) struct Present {
     history: History,
     eras: SnapshotEras,
     keep_seconds: u64,
 }
 
 impl Present {
-    async fn ask(shared: &Shared, order: &TierOrder) -> TierResult<Self> {
+    pub(super) async fn ask(shared: &Shared, order: &TierOrder) -> TierResult<Self> {
         let place = order.settings.place.clone();
         let eras = request(shared, |link, _| async move { link.snapshots(place).await }).await?;
 
@@ -50,16 +42,21 @@ impl Present {
         Death { history: self.history, era: self.eras.next, seconds: self.eras.latest_seconds }
     }
 
-    fn has_expired(&self, Object { name, death, .. }: &Object) -> bool {
-        let Some(death) = death.filter(|death| death.history == self.history) else { return false };
+    /// Whether a snapshot may need a dead object.
+    pub(super) fn is_in_snapshot(&self, Object { name, death, .. }: &Object) -> bool {
         // The eras of another volume say nothing about this one's snapshots.
         let first_era = if name.owner == self.history.owner { name.era } else { 0 };
         let snapshots = &self.eras.snapshots;
         let next = snapshots.get(snapshots.partition_point(|era| *era < first_era));
+        next.is_some_and(|era| death.is_none_or(|death| *era < death.era))
+    }
 
-        let is_in_snapshot = next.is_some_and(|era| *era < death.era);
-        !is_in_snapshot
-            && death.seconds.saturating_add(self.keep_seconds) <= self.eras.earliest_seconds
+    fn has_expired(&self, object: &Object) -> bool {
+        let is_old = |death: Death| {
+            death.history == self.history
+                && death.seconds.saturating_add(self.keep_seconds) <= self.eras.earliest_seconds
+        };
+        object.death.is_some_and(is_old) && !self.is_in_snapshot(object)
     }
 }
 
@@ -107,15 +104,37 @@ async fn delete(shared: &Shared, objects: Vec<Object>) -> TierResult {
     step(shared, |tier| objects.iter().try_for_each(|object| tier.remove(object.name.id))).await
 }
 
-/// Records the objects that the rows lack as unused.
-pub(super) async fn list(shared: &Shared) -> TierResult<Duration> {
-    list_folder(shared, &steps::own_folder(shared).await?).await.map(|()| Duration::ZERO)
+/// The lengths of the objects in a folder.
+pub(super) struct Listing {
+    /// Each is sorted.
+    shards: Vec<Vec<ListedObject>>,
 }
 
-async fn list_folder(shared: &Shared, folder: &TierFolder) -> TierResult {
+struct ListedObject {
+    id: ObjectId,
+    length: u64,
+}
+
+impl Listing {
+    /// 0 for an object that is missing.
+    pub(super) fn length_of(&self, id: ObjectId) -> u64 {
+        let shard = &self.shards[(id.0 % SHARDS) as usize];
+        shard.binary_search_by_key(&id, |it| it.id).map_or(0, |at| shard[at].length)
+    }
+}
+
+/// Records the objects that the rows lack as unused, such as the late uploads of a deposed server.
+pub(super) async fn list_folder(shared: &Shared, folder: &TierFolder) -> TierResult<Listing> {
+    let mut shards = Vec::new();
     for shard in 0..SHARDS {
         let folder = folder.clone();
-        let listed = request(shared, |_, _| async move { folder.list(shard).await }).await?;
+        let listed = request(shared, |_, _| async move {
+            let mut listed = folder.list(shard).await?;
+            listed.sort_unstable();
+            Ok(listed)
+        });
+        let listed = listed.await?;
+
         for objects in listed.chunks(STEP_OBJECTS) {
             let unknown = step(shared, |tier| {
                 objects.iter().try_fold(0, |count, (key, length)| {
@@ -125,10 +144,11 @@ async fn list_folder(shared: &Shared, folder: &TierFolder) -> TierResult {
             let unknown = unknown.await?;
             shared.engine().opening.metrics.tier_unknown_objects.inc_by(unknown);
         }
+        let lengths =
+            listed.iter().map(|&(key, length)| ListedObject { id: ObjectId(key.id), length });
+        shards.push(Vec::from_iter(lengths));
     }
-
-    let history = shared.engine().tier.link.history();
-    step(shared, |tier| tier.set_history(history, now_seconds())).await
+    Ok(Listing { shards })
 }
 
 /// Ends a tier that is off, once its folder is empty or not its own.

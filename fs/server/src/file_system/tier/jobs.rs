@@ -1,7 +1,7 @@
 //! Decides when each job of a tier is due, runs it, and tells what hinders it.
 
 use super::steps::{self, linger, look};
-use super::{compaction, deletion, leaving, packing, reconciling};
+use super::{compaction, deletion, leaving, losses, packing, reconciling};
 use crate::file_system::engine::Engine;
 use crate::file_system::shared::Shared;
 use crate::file_system::tiering::{Job, LastRun, TierError, TierResult, now_seconds};
@@ -90,7 +90,7 @@ async fn execute(shared: &Shared, job: Job, order: Option<&TierOrder>) -> TierRe
         Job::Leave => leaving::run(shared, order).await,
         Job::RecordDeaths => deletion::record_deaths(shared, order).await,
         Job::Delete => deletion::delete_expired(shared, order).await,
-        Job::List => deletion::list(shared).await,
+        Job::List => losses::list(shared, order).await,
         Job::End => deletion::end(shared, order).await,
     };
 
@@ -131,15 +131,17 @@ fn wait_by_rows(engine: &Engine, job: Job) -> TierResult<Option<Duration>> {
         Job::Reconcile => at_once(has(ObjectClass::Open)? || (is_on && state.unqueued.is_some())),
         Job::Pack if is_on => packing::wait(engine, order),
         Job::Compact => at_once(is_on && has(ObjectClass::Sparse)?),
+        Job::Leave if order.mode == TierMode::InBackup => Ok(None),
         Job::Leave => at_once(!is_on && (order.mode == TierMode::Leaving || is_in_use()?)),
         Job::RecordDeaths => at_once(is_own && has(ObjectClass::Unused)?),
         Job::Delete => at_once(is_own && has(ObjectClass::Dead)?),
+        Job::List if is_own && engine.tier.downloads.folder.needs_listing() => at_once(true),
         Job::List if is_own => {
             let is_listed = state.history == engine.tier.link.history();
             let listed_seconds = if is_listed { state.listed_seconds } else { 0 };
             // A clock that was wrong must not put the listing off.
             let age = Duration::from_secs(listed_seconds.abs_diff(now_seconds()));
-            Ok(Some(deletion::list_period(order).saturating_sub(age)))
+            Ok(Some(losses::list_period(order).saturating_sub(age)))
         }
         Job::End if order.mode == TierMode::Off => {
             at_once(state.totals.objects == 0 || (!is_own && !is_in_use()?))
@@ -166,7 +168,9 @@ fn pending_jobs(engine: &Engine, now: Moment) -> Vec<PendingJob> {
 /// The time until any job is due.
 fn next_work(engine: &Engine, pending: &[PendingJob]) -> Duration {
     let of = |&PendingJob { job, due_in }: &PendingJob| {
-        if engine.tier.has_failed(job) { due_in.max(CLOSED_FAILURE_PAUSE) } else { due_in }
+        let is_repeated =
+            engine.tier.has_failed(job) || (job == Job::List && engine.tier.loss.is_some());
+        if is_repeated { due_in.max(CLOSED_FAILURE_PAUSE) } else { due_in }
     };
     pending.iter().map(of).min().unwrap_or(Duration::MAX)
 }
@@ -199,13 +203,17 @@ fn obstacle(engine: &Engine, pending: &[PendingJob]) -> Option<String> {
     let is_wanted = |job| pending.iter().any(|it| it.job == job);
     let mut failures = tier.last_runs.iter().filter(|(job, _)| is_wanted(**job));
     let of_job = failures.find_map(|(_, last)| last.failure.clone());
+    let of_job = of_job.or_else(|| tier.loss.clone().filter(|_| is_wanted(Job::List)));
 
     let text = if tier.downloads.folder.silent_for() >= SILENCE_SHOWN_AFTER {
         "it does not answer, check it and the way to it".to_owned()
     } else {
         match of_job.or_else(|| tier.downloads.folder.failure().map(TierError::Store))? {
             TierError::Store(spline_backup::Error::Damaged(text)) => {
-                format!("`spline fs check NAME --data` names the files that are lost: {text}")
+                format!(
+                    "it has lost data; what the volume still has is uploaded again, and `spline fs \
+                     check NAME --data` names the files that are lost: {text}"
+                )
             }
             error => error.to_string(),
         }

@@ -1,6 +1,7 @@
 //! Moves the oldest hot data to the store, in rounds of a few objects: what has become cold, and
 //! more while the volume is nearly full.
 
+use super::losses;
 use super::steps::{self, linger, look, step};
 use crate::file_system::cleaner;
 use crate::file_system::engine::Engine;
@@ -141,7 +142,7 @@ pub(super) async fn run(shared: &Shared, order: &TierOrder) -> TierResult<Durati
         objects.push((name, fill(shared, &mut selection, name).await?));
     }
 
-    let folder = &folder;
+    let (folder, ids) = (&folder, Vec::from_iter(objects.iter().map(|(name, _)| name.id)));
     let uploads = join_all(objects.into_iter().map(|(name, data)| async move {
         if data.is_empty() {
             return step(shared, |tier| tier.remove(name.id)).await;
@@ -161,6 +162,7 @@ pub(super) async fn run(shared: &Shared, order: &TierOrder) -> TierResult<Durati
 
     for regions in selection.regions.chunks(STEP_PARTS) {
         if uploaded.is_ok() || self::is_pressed(&shared.engine())? {
+            losses::verify_cached(shared, regions, &ids).await?;
             evict(shared, regions, is_pressed).await?;
         }
     }

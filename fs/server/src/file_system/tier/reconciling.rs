@@ -21,6 +21,17 @@ pub(super) async fn run(shared: &Shared, order: Option<&TierOrder>) -> TierResul
     }
 
     let state = look(&shared.engine(), |tier| tier.state())?;
+    if let (Some(TierOrder { settings, .. }), Some(state)) = (order, &state)
+        && shared.engine().tier.link.is_former_folder(&state.settings.place.folder)
+    {
+        let moved = steps::step_with(shared, |engine| {
+            engine.change_tier(|tier| tier.move_to(settings.clone()))?;
+            engine.tier.downloads.reopen(Some(settings.place.clone()));
+            Ok(Duration::ZERO)
+        });
+        return moved.await;
+    }
+
     let is_ordered =
         |it: &TierState| order.is_some_and(|order| order.settings.place == it.settings.place);
     if let Some(state) = state.as_ref().filter(|state| !is_ordered(state)) {

@@ -127,7 +127,12 @@ pub(super) async fn upload(
     shared.sync().await;
 
     let (length, folder) = (data.iter().map(|part| part.len() as u64).sum(), folder.clone());
-    request(shared, |_, _| async move { folder.put(key_of(name), data).await }).await?;
+    let stored = request(shared, |_, _| async move {
+        folder.put(key_of(name), data).await?;
+        folder.confirm_disk(key_of(name)).await
+    });
+    stored.await?;
+
     let metrics = Arc::clone(&shared.engine().opening.metrics);
     metrics.tier_uploads.inc();
     metrics.tier_uploaded_bytes.inc_by(length);
