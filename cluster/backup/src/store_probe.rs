@@ -1,10 +1,10 @@
-//! Finds out what a store is like, by writing objects beside its backups.
+//! Finds out what a store is like, by writing objects beside its backups, and compares stores.
 
 use crate::object_keys::ROOT;
 use crate::{Error, Result, Store};
 use bytes::Bytes;
 use spline_types::limits::EIGHTH_BYTES;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 /// The lengths of the objects that are written. A store that keeps listings in a cache fails from
@@ -100,6 +100,24 @@ impl Store {
             (_, Err(Error::ReadOnly(_) | Error::Full(_))) => Ok(false),
             (_, seen) => Ok(seen?.is_some()),
         }
+    }
+
+    /// The key of an object of `original` that this store lacks, or has with another length.
+    pub async fn first_missing_of(&self, original: &Self) -> Result<Option<String>> {
+        for cluster in original.folders(&format!("{ROOT}/")).await? {
+            for name in original.folders(&format!("{ROOT}/{cluster}/")).await? {
+                let folder = format!("{ROOT}/{cluster}/{name}/");
+                let wanted = original.items(&folder).await?;
+                let present = self.items(&folder).await?;
+                let lengths = BTreeMap::from_iter(present.iter().map(|it| (&it.name, it.length)));
+
+                let mut whole = wanted.iter().filter(|it| !it.name.ends_with(".part"));
+                if let Some(item) = whole.find(|it| lengths.get(&it.name) != Some(&it.length)) {
+                    return Ok(Some(format!("{folder}{}", item.name)));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn listing(&self) -> Result<BTreeSet<(String, SystemTime)>> {

@@ -5,12 +5,13 @@
 //! workers live, what a store contains.
 //!
 //! [`TaskTable`] has what needs no other table, [`MetaState`] the rules that also need volumes or
-//! snapshots. Parts: `tasks`, `stores` and `schedules` apply commands; `upkeep` ends what has lost
-//! its purpose.
+//! snapshots. Parts: `tasks`, `stores`, `store_paths` and `schedules` apply commands; `upkeep` ends
+//! what has lost its purpose.
 
 mod abandoned_tiers;
 mod schedules;
 mod snapshot_retention;
+mod store_paths;
 pub mod stores;
 pub mod tasks;
 pub mod upkeep;

@@ -104,7 +104,7 @@ impl Layers {
         }
         let id = command.chunk.volume;
         let known = self.known.lock().get(&id).cloned();
-        let layer = match known {
+        let layer = match known.filter(|it| !shared.sightings.has_other_url(&it.source.store)) {
             Some(layer) => layer,
             None => self.look_up(shared, id).await?,
         };

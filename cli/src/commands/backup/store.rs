@@ -10,11 +10,13 @@ use spline_admin::backups::BackupStore;
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum StoreCommand {
     /// Add a store, after a worker has tested it. For S3, the worker.toml of every worker needs
-    /// [keys.NAME] first. Run it again for a new disk, or after a change of rights
+    /// [keys.NAME] first. Run it again for a new disk, after a change of rights, or with the
+    /// directory to which you have copied or moved the store
     #[command(after_help = "Examples:\n  \
                       spline backup store add offsite s3://backups/spline --endpoint \
                       https://s3.example.com\n  \
-                      spline backup store add local /var/lib/spline/backups")]
+                      spline backup store add local /var/lib/spline/backups\n  \
+                      spline backup store add local /mnt/larger/backups    # its new path")]
     Add {
         /// The store's name in this cluster
         name: String,
@@ -75,9 +77,18 @@ async fn add(client: &MdsClient, store: BackupStore, output: Output) -> anyhow::
     );
     added.warnings.iter().for_each(|warning| output.warn(warning));
 
-    let said = if added.existed { "exists, and is tested again" } else { "is tested and added" };
+    let said = match (added.existed, added.former_url.as_str()) {
+        (false, _) => "is tested and added".to_owned(),
+        (true, "") => "exists, and is tested again".to_owned(),
+        (true, former) => format!("is tested, and has the path {} in place of {former}", store.url),
+    };
     let access = if added.read_only { "; it is read-only" } else { "" };
-    let fields = json!({ "name": name, "existed": added.existed, "read_only": added.read_only });
+    let fields = json!({
+        "name": name,
+        "existed": added.existed,
+        "read_only": added.read_only,
+        "former_url": Some(&added.former_url).filter(|url| !url.is_empty()),
+    });
     output.print(&fields, |_| format!("store {name} {said}{access}"))
 }
 

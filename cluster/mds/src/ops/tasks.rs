@@ -6,8 +6,8 @@
 //!
 //! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
 //! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
-//! restored volumes read; `store_survey` chooses the worker that tests a store. `space` makes
-//! tasks wait for room.
+//! restored volumes read; `store_survey` chooses the worker that tests a store, and
+//! `store_paths` checks its new directory. `space` makes tasks wait for room.
 //! [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
@@ -16,6 +16,7 @@ mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;
 mod space;
+mod store_paths;
 pub(crate) mod store_queries;
 mod store_survey;
 pub(crate) mod stores;
@@ -149,6 +150,13 @@ impl Tasks {
             }
             Stage::Waiting if worker_registry.is_missing(Instant::now()) => {
                 task.error = "no worker runs: start spline-worker".to_owned()
+            }
+            Stage::Waiting
+                if task.work.kind() == "delete_tier"
+                    && self.early_deletions(state).contains(&id) =>
+            {
+                "the tier is kept until the metadata leader has seen its time pass"
+                    .clone_into(&mut task.error)
             }
             Stage::Waiting => {
                 let obstacle = (state.obstacle(&task.work))

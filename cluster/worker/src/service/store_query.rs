@@ -14,6 +14,8 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(55);
 /// Longest time for the few small requests that compare two stores.
 const COMPARISON_LIMIT: Duration = Duration::from_secs(10);
+/// Longest time for the listings of a store and its copy. `backup store add` may wait for two.
+const CONTENT_LIMIT: Duration = Duration::from_secs(20);
 /// Longest time for a look at a store. `backup store add` waits for that of every worker.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
 /// Volumes whose backups are listed at once, because each waits for several requests in a row.
@@ -21,7 +23,7 @@ const FAMILIES_AT_ONCE: usize = 16;
 
 pub(super) async fn run(shared: Arc<Shared>, asked: pb::StoreQuestion) {
     let kind = match asked.question {
-        Some(Question::Test(_) | Question::Look(_)) => "test",
+        Some(Question::Test(_) | Question::Look(_) | Question::Compare(_)) => "test",
         Some(Question::List(_)) => "list",
         Some(Question::Delete(_)) => "delete",
         Some(Question::Pin(_)) => "pin",
@@ -75,6 +77,11 @@ async fn find(
             ));
             tokio::time::timeout(LOOK_LIMIT, look(&store, answer)).await.map_err(|_| late)??;
         }
+        Question::Compare(_) => {
+            let original = conversions::store_spec(others.into_iter().next());
+            let original = shared.stores.open(&original)?;
+            answer.missing_key = Box::pin(find_missing(&store, &original)).await?;
+        }
         Question::List(filter) => {
             let found = list(&store, filter).await?;
             answer.backups =
@@ -104,6 +111,18 @@ async fn look(store: &Store, answer: &mut pb::StoreAnswer) -> Result<(), Error> 
     answer.marker = store.marker().await?.id().unwrap_or_default();
     answer.is_new = store.is_new().await?;
     Ok(())
+}
+
+/// A key that a copy lacks, or an empty one. `None` if its original is not there.
+async fn find_missing(copy: &Store, original: &Store) -> Result<Option<String>, Error> {
+    let marker = copy.marker().await?;
+    if tokio::time::timeout(LOOK_LIMIT, original.marker()).await != Ok(Ok(marker)) {
+        return Ok(None);
+    }
+
+    let late = Error::Unavailable(format!("it takes too long: limit={}s", CONTENT_LIMIT.as_secs()));
+    let missing = tokio::time::timeout(CONTENT_LIMIT, copy.first_missing_of(original)).await;
+    Ok(Some(missing.map_err(|_| late)??.unwrap_or_default()))
 }
 
 /// Looks for another store that is the same place. One that is away must not keep a new store from

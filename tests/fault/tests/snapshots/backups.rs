@@ -10,6 +10,7 @@ use spline_harness::{Cluster, Process, binaries, wait_until};
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
 /// Data in two chunks and across their border. The volume ends within an eighth.
 fn volume(fixture: &BackupFixture) -> anyhow::Result<Model> {
@@ -139,6 +140,40 @@ fn a_disk_that_was_added_before_needs_no_command() -> anyhow::Result<()> {
         Ok(fixture.run("backup ls")?.get(0).map(drop))
     })?;
     fixture.restores_to(&id, &model)
+}
+
+#[test]
+fn a_store_gets_a_new_path_only_where_all_its_objects_are() -> anyhow::Result<()> {
+    let fixture = BackupFixture::start("")?;
+    let model = Model::create(&fixture.cluster, "vm", MIB, &[(0, 4096)])?;
+    let id = fixture.back_up("vm")?;
+    fixture.run(&format!("backup restore {id} lazy --lazy"))?;
+    model.ensure_in(&fixture.cluster, "lazy")?;
+
+    let [copy, moved] = ["copy", "moved"].map(|name| fixture.store.with_extension(name));
+    let add = |dir: &Path| format!("backup store add local {}", dir.display());
+    let copy_all = || -> anyhow::Result<()> {
+        let top = fixture.store.join("spline1");
+        ensure!(Command::new("cp").arg("-a").arg(top).arg(&copy).status()?.success());
+        Ok(())
+    };
+    std::fs::create_dir(&copy)?;
+    fixture.says(&add(&copy), 3, "its marker")?;
+    ensure!(copy.read_dir()?.next().is_none(), "a refusal leaves nothing");
+    copy_all()?;
+    std::fs::write(&objects(&copy, "/d/")?[0], "short")?;
+    fixture.says(&add(&copy), 3, "lacks its object")?;
+
+    copy_all()?;
+    ensure!(fixture.run(&add(&copy))?["former_url"].as_str() == fixture.store.to_str());
+    std::fs::remove_dir_all(&fixture.store)?;
+    std::fs::rename(&copy, &moved)?;
+    fixture.says(&add(&moved), 0, "only the store's marker was checked")?;
+
+    fixture.run("flatten lazy")?;
+    model.ensure_in(&fixture.cluster, "lazy")?;
+    fixture.restores_to(&id, &model)?;
+    fixture.back_up("vm").map(drop)
 }
 
 #[test]

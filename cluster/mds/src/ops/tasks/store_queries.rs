@@ -42,6 +42,7 @@ impl Question {
                 Self::Find(wanted) => id == wanted,
                 Self::Test(_)
                 | Self::Look
+                | Self::Compare(_)
                 | Self::Delete(_)
                 | Self::Pin(..)
                 | Self::PinIfWritable(..)

@@ -20,11 +20,11 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 const TESTS_LIMIT: Duration = Duration::from_secs(25);
 
 /// What one worker finds.
-struct Finding {
-    worker: u64,
+pub(super) struct Finding {
+    pub(super) worker: u64,
     address: SocketAddr,
     seen: Seen,
-    has_backups: bool,
+    pub(super) has_backups: bool,
     /// The disk of the store that its last regular read has shown.
     last_rank: Option<Rank>,
     /// Any of those reads has shown a recorded id.
@@ -73,6 +73,17 @@ impl Tasks {
             }
         }
         Err(failure.unwrap_or_else(|| no_worker(&store.name)))
+    }
+
+    /// What those workers find that see a recorded id at the place of a store. Writes nothing.
+    pub(super) async fn find_marker(&self, store: &Location) -> Result<Vec<Finding>, Refusal> {
+        self.await_workers(true).await;
+        let mut findings = self.survey(store).await;
+        if findings.is_empty() {
+            return Err(no_worker(&store.name));
+        }
+        findings.retain(|it| it.seen.fits(store));
+        Ok(findings)
     }
 
     /// A line for each worker that does not see the store that was just tested.

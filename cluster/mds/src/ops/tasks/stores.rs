@@ -1,5 +1,6 @@
 //! Adds, tests and removes backup stores.
 
+use super::store_paths::require_level_for_path;
 use super::{TEXT_MAX, Tasks};
 use crate::ops::soft_state::store_query::{Question, Reply};
 use spline_metadata::MetaState;
@@ -24,13 +25,15 @@ pub(crate) struct AddedStore {
     pub read_only: bool,
     /// The id in its marker; empty if it has none.
     pub marker: String,
+    /// Its path until this call; empty if it has got no new one.
+    pub former_url: String,
     /// What the operator should know about it.
     pub warnings: Vec<String>,
 }
 
 impl Tasks {
     /// Has a worker test a store, and adds it. A known one is tested too: it may be another disk by
-    /// now, or have other rights.
+    /// now, or have other rights or another path.
     pub(crate) async fn add_store(&self, mut store: Location) -> Result<AddedStore, Refusal> {
         check_store(&store)?;
         for text in [&mut store.url, &mut store.endpoint] {
@@ -43,6 +46,7 @@ impl Tasks {
 
         let stores = || {
             self.context.meta_log.read(|state| {
+                require_level_for_path(state, &store)?;
                 state.knows_store(&store)?;
                 Ok::<Vec<_>, Refusal>(
                     state.task_table().stores().map(|row| row.location.clone()).collect(),
@@ -51,9 +55,10 @@ impl Tasks {
         };
         for _ in 0..TESTS_MAX {
             let known = stores().await??;
-            let added = self.test_store(&store, &known).await?;
+            let path_change = Box::pin(self.check_new_path(&store)).await?;
+            let mut added = self.test_store(&store, &known).await?;
 
-            let _turn = self.adding.lock().await;
+            let turn = self.adding.lock().await;
             if stores().await??.iter().all(|row| known.contains(row)) {
                 let AddedStore { existed, read_only, .. } = added;
                 let tested = Location { read_only, marker: added.marker.clone(), ..store.clone() };
@@ -66,6 +71,12 @@ impl Tasks {
                     existed,
                     "backup store added"
                 );
+                drop(turn);
+
+                if let Some(change) = path_change {
+                    added.warnings.extend(Box::pin(self.recheck_new_path(&change)).await);
+                    added.former_url = change.former.url;
+                }
                 return Ok(added);
             }
         }
@@ -80,7 +91,10 @@ impl Tasks {
         store: &Location,
         known: &[Location],
     ) -> Result<AddedStore, Refusal> {
-        let before = known.iter().find(|row| row.name == store.name);
+        let row = known.iter().find(|row| row.name == store.name);
+        let has_new_path = row.is_some_and(|row| row.url != store.url);
+        let before = row.map(|row| Location { url: store.url.clone(), ..row.clone() });
+        let before = before.as_ref();
         let others = || known.iter().filter(|row| row.name != store.name);
         let test = Question::Test(others().cloned().collect());
         let Reply { mut warnings, unwritable, same_as, is_new, marker, .. } =
@@ -93,7 +107,7 @@ impl Tasks {
                  url={url}"
             );
             // An older build may have taken both names. A swapped disk must still be accepted then.
-            if before.is_some_and(|before| !before.read_only) {
+            if before.is_some_and(|before| !before.read_only) && !has_new_path {
                 warnings.push(text)
             } else {
                 return Err(Refusal::exists(text));
@@ -101,6 +115,12 @@ impl Tasks {
         }
 
         if !unwritable.is_empty() {
+            if has_new_path && before.is_some_and(|before| !before.read_only) {
+                return Err(Refusal::precondition(format!(
+                    "the store's new directory can only be read; correct that, or add it with \
+                     --read-only: {unwritable}"
+                )));
+            }
             self.require_workers_level(&format!("{unwritable}; a read-only store"))?;
             warnings.push(format!(
                 "the store can only be read; if that is not meant, correct it and add the store \
@@ -137,7 +157,8 @@ impl Tasks {
         }
         let tested = Location { marker, ..store.clone() };
         warnings.extend(self.name_workers_without(&tested).await);
-        Ok(AddedStore { existed: before.is_some(), read_only, marker: tested.marker, warnings })
+        let (existed, former_url) = (before.is_some(), String::new());
+        Ok(AddedStore { existed, read_only, marker: tested.marker, former_url, warnings })
     }
 
     /// Until then, workers may run that do not know `what`.

@@ -41,3 +41,24 @@ fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
     dir.shell("cmp large $B/large; cmp small $B/small")?;
     fixture.finish()
 }
+
+#[test]
+fn a_mounted_tier_follows_its_store_to_a_new_path() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let _worker = fixture.cluster.start_worker("")?;
+    let (store, dir) = (fixture.cluster.add_store("cold")?, fixture.directory("dir")?);
+    dir.shell("seq 100000 >first; cp first $A; sync $A/first")?;
+    spline(&fixture.cluster, TURN_ON)?;
+    let first = fixture.wait_for_usage(|usage| usage.hot_bytes == 0 && usage.cold_bytes > 0)?;
+
+    let copy = store.with_extension("copy");
+    shell(&store, &format!("cp -a . {copy:?}"))?;
+    spline(&fixture.cluster, &format!("backup store add cold {}", copy.display()))?;
+    dir.shell("seq 200000 >second; cp second $A; sync $A/second")?;
+    fixture.wait_for_usage(|usage| usage.hot_bytes == 0 && usage.cold_bytes > first.cold_bytes)?;
+
+    std::fs::remove_dir_all(&store)?;
+    fixture.make_cold()?;
+    dir.shell("cmp first $B/first; cmp second $B/second")?;
+    fixture.finish()
+}
