@@ -20,7 +20,9 @@ const RELAY_LIMIT: Duration = Duration::from_secs(70);
 plain_message! { BackupStore {
     name: String, url: String, endpoint: String, region: String, read_only: bool
 } }
-plain_message! { AddStoreReply { existed: bool, read_only: bool, warnings: Vec<String> } }
+plain_message! { AddStoreReply {
+    existed: bool, read_only: bool, warnings: Vec<String>, former_url: String
+} }
 plain_message! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
 plain_message! { VolumeBackup {
     id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String,

@@ -59,6 +59,12 @@ declare_metrics! {
             => "tier_deleted_objects", "Dead objects that were deleted";
         pub(crate) tier_unknown_objects: Counter
             => "tier_unknown_objects", "Objects that only a listing has found";
+        pub(crate) tier_verified_bytes: Counter
+            => "tier_verified_bytes", "Bytes that were read from objects before their eviction";
+        pub(crate) tier_kept_bytes: Counter
+            => "tier_kept_bytes", "Bytes that volumes have kept because their objects were lost";
+        pub(crate) tier_refused_reads: Counter
+            => "tier_refused_reads", "Reads that were too many to wait for a stalled store";
         pub(crate) tier_failures: Counter
             => "tier_failures", "Uploads, compactions, fetches and deletions that have failed";
 

@@ -46,6 +46,8 @@ impl Level {
     pub const UNNAMED_FILES: Self = Self::SPACE;
     /// The answer to a mount's change may overtake that to an earlier one.
     pub const OVERTAKING: Self = Self::SPACE;
+    /// A store in a directory may get a new path.
+    pub const STORE_PATHS: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

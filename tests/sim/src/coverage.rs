@@ -121,6 +121,8 @@ const TIER_PATHS: &[(&str, &str)] = &[
     ("path.upload", "spline_fileserver_tier_uploads_total"),
     ("path.cold_read_bytes", "spline_fileserver_tier_read_bytes_total"),
     ("path.fetched_bytes", "spline_fileserver_tier_fetched_bytes_total"),
+    ("path.verified_bytes", "spline_fileserver_tier_verified_bytes_total"),
+    ("path.kept_bytes", "spline_fileserver_tier_kept_bytes_total"),
     ("path.compaction", "spline_fileserver_tier_compactions_total"),
     ("path.deleted_object", "spline_fileserver_tier_deleted_objects_total"),
     (UNKNOWN_OBJECT, "spline_fileserver_tier_unknown_objects_total"),
@@ -136,6 +138,7 @@ const OF_TIERS: &[&str] = &[
     "step.DeleteSnapshot",
     "step.EndTier",
     "step.KillAtUpload",
+    "step.LoseObjects",
     "step.RestoreMetadata",
     "step.RollBack",
     "step.StallStore",
@@ -245,7 +248,10 @@ pub(crate) fn required_of_tiers() -> impl Iterator<Item = String> {
 /// What seeds with a mirror must reach.
 pub(crate) fn required_of_mirrors() -> impl Iterator<Item = String> {
     let steps = crate::operator::sites::STEPS.iter().map(|step| format!("mirror.{step:?}"));
-    steps.chain(["fault.line", "check.point", "check.age", "check.unknown_age", "check.split_snapshot"].map(String::from))
+    steps.chain(
+        ["fault.line", "check.point", "check.age", "check.unknown_age", "check.split_snapshot"]
+            .map(String::from),
+    )
 }
 
 /// What seeds with tenants must reach.

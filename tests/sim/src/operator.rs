@@ -88,6 +88,8 @@ pub(crate) enum Step {
     /// The file servers are killed just after an upload or a deletion.
     KillAtUpload,
     StallStore,
+    /// The store loses objects while the volume has all their data.
+    LoseObjects,
 }
 
 impl Step {
@@ -140,7 +142,9 @@ impl Step {
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
-            Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore => Level::FILE_SYSTEMS,
+            Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore | LoseObjects => {
+                Level::FILE_SYSTEMS
+            }
         }
     }
 

@@ -32,9 +32,9 @@ async fn add_store(
     leadership: &Leadership,
     asked: pb::BackupStore,
 ) -> Result<pb::AddStoreReply, Refusal> {
-    let AddedStore { existed, read_only, warnings, .. } =
+    let AddedStore { existed, read_only, warnings, former_url, .. } =
         leadership.tasks.add_store(location(asked)).await?;
-    Ok(pb::AddStoreReply { existed, read_only, warnings })
+    Ok(pb::AddStoreReply { existed, read_only, warnings, former_url })
 }
 
 async fn list_stores(

@@ -89,6 +89,7 @@ async fn answer(
         warnings,
         unwritable,
         same_as,
+        missing_key: asked.missing_key.as_deref().map(clipped),
         is_full: asked.full,
         is_new: asked.is_new,
         marker: clipped(&asked.marker),
@@ -342,6 +343,10 @@ fn question((id, location, question): (u64, Location, Question)) -> pb::StoreQue
             QuestionMessage::Test(true)
         }
         Question::Look => QuestionMessage::Look(true),
+        Question::Compare(former) => {
+            others.push(store(&former));
+            QuestionMessage::Compare(true)
+        }
         Question::ListAll => QuestionMessage::List(any),
         Question::ListVolume(cluster, volume) => {
             QuestionMessage::List(pb::BackupAddress { cluster, volume_id: volume.get(), ..any })

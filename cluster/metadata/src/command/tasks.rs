@@ -33,7 +33,8 @@ pub enum TaskCommand {
     /// Cancels a task, or ends its alarm.
     Cancel(RowId),
     /// Adds a store that was tested. From format 7 on, a known one takes the new `read_only`, and
-    /// its tasks pause no longer. From format 9 on, it takes the new `marker` too.
+    /// its tasks pause no longer. From format 9 on, it takes the new `marker` too, and from level 7
+    /// on a new directory.
     AddStore(Location),
     /// Forgets a store and its cleanups.
     RemoveStore(String),

@@ -169,10 +169,11 @@ impl MetaState {
     }
 
     /// As [`TaskTable::has_store`]. The bucket of a tier may get another endpoint, because it can
-    /// not be removed and added again.
+    /// not be removed and added again. A directory may get a new path.
     pub fn knows_store(&self, new: &Location) -> Result<bool, Refusal> {
         match self.store_of_tiers(&new.name) {
             Some(old) if old.is_bucket() && old.url == new.url => Ok(true),
+            _ if self.store_at_former_path(new).is_some() => Ok(true),
             _ => self.task_table.has_store(new),
         }
     }
@@ -191,6 +192,7 @@ impl MetaState {
             )));
         }
 
+        self.change_path(&location, now_ms)?;
         if !is_known {
             require_room(self.task_table.stores.len(), STORES_MAX, "backup stores, remove one")?;
             self.add_task_row(Row::Store(Store { location, swept_ms: now_ms }));

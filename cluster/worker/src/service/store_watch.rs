@@ -32,6 +32,13 @@ impl Sightings {
         self.0.lock().get(store).is_some_and(is_unseen)
     }
 
+    /// Whether the metadata server has last named another place for a store.
+    pub(crate) fn has_other_url(&self, spec: &StoreSpec) -> bool {
+        let all = self.0.lock();
+        let watched = all.get(&spec.name).and_then(|it| it.watched.as_ref()?.store.as_ref());
+        watched.is_some_and(|store| store.url != spec.url)
+    }
+
     /// The store of a tier. Another disk at its place would make all objects look lost.
     pub(super) fn store_of_tier(&self, name: &str) -> Result<StoreSpec, Error> {
         let Some(sighting) = self.0.lock().get(name).cloned() else {

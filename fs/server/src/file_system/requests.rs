@@ -478,7 +478,7 @@ impl Execution<'_> {
     fn read(&mut self, id: u64, ino: Ino, offset: u64, length: u32) -> Result<Outcome, Error> {
         let plan = self.engine.tree().plan_read(ino, offset, length)?;
         self.engine.status.read_bytes += u64::from(plan.length);
-        let data = cold_reads::read(self.engine, ino, offset, length, plan);
+        let data = cold_reads::read(self.engine, self.mount, ino, offset, length, plan);
 
         let mut answer = self.answer(id, Err(Errno::Io), Vec::new());
         let (opening, proven_until) =

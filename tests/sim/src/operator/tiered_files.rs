@@ -76,6 +76,7 @@ impl TieredFiles {
             (Step::RestoreMetadata, _) => servers.restore_metadata().await,
             (Step::Warm, _) => tier::walk(&calls, &self.name, WalkAction::Warm).await,
             (Step::StallStore, _) => tier::stall_store(),
+            (Step::LoseObjects, _) => self.lose_objects().await,
             (Step::EndTier, _) => {
                 tier::turn_off(&calls, &self.name).await;
                 tokio::time::sleep(up_to(2 * PAUSE_MAX)).await;
@@ -146,6 +147,25 @@ impl TieredFiles {
         while let Some(snapshot) = any(self.snapshots.clone()) {
             self.check_and_delete(&snapshot).await;
         }
+    }
+
+    /// `last_copy_stays`. Snapshots would lose their cold data.
+    async fn lose_objects(&mut self) {
+        let calls = Rc::clone(&self.calls);
+        self.delete_snapshots().await;
+        tier::keep_hot(&calls, &self.name).await;
+        loop {
+            tier::walk(&calls, &self.name, WalkAction::Warm).await;
+            // Its sync makes the fetches durable.
+            self.edit().await;
+            if !tier::has_cold_data(&calls, &self.name).await {
+                break;
+            }
+        }
+
+        tier::lose_objects();
+        tokio::time::sleep(up_to(PAUSE_MAX)).await;
+        tier::turn_on(&calls, &self.name).await;
     }
 
     async fn roll_back(&mut self, Snapshot { name, contents }: Snapshot) {

@@ -10,6 +10,8 @@ pub(crate) enum Question {
     Test(Vec<Location>),
     /// Reads its marker, and writes nothing.
     Look,
+    /// Looks for an object that it lacks, and its former directory has.
+    Compare(Box<Location>),
     /// Lists all backups.
     ListAll,
     /// Lists those of a cluster's volume.
@@ -41,6 +43,8 @@ pub(crate) struct Reply {
     pub unwritable: String,
     /// The other store that is the same place as the tested one; empty if none is.
     pub same_as: String,
+    /// What a comparison has missed; empty if nothing. `None`: the former directory is not there.
+    pub missing_key: Option<String>,
     /// A deletion has found the store full.
     pub is_full: bool,
     /// The store that was tested or looked at is empty.

@@ -74,7 +74,7 @@ async fn read(shared: &Shared, ino: Ino, offset: u64, length: u32) -> Result<Fin
     let data = shared.update_quietly(|engine| {
         let plan = engine.tree().plan_read(ino, offset, length);
         let plan = plan.map_err(|error| errno_of(engine, error));
-        plan.map(|plan| cold_reads::read(engine, ino, offset, length, plan))
+        plan.map(|plan| cold_reads::read(engine, MountId::default(), ino, offset, length, plan))
     })?;
 
     match data.await {

@@ -195,6 +195,30 @@ fn the_volume_corrects_a_time_that_restored_metadata_has_too_low() {
 }
 
 #[test]
+fn from_level_7_on_a_store_gets_a_new_path_and_its_writers_begin_anew() {
+    let mut lab = Lab::with_file_systems();
+    let at = |url: &str, marker: &str| {
+        AddStore(Location { url: url.into(), marker: marker.into(), ..store("s", false) })
+    };
+    lab.log(at("/s", "a"));
+    lab.log(AddStore(store("t", false)));
+    lab.refuses(at("/new", "a"), "exists");
+
+    lab.apply(Command::RaiseLevel { level: Level::STORE_PATHS, force: false }).unwrap();
+    lab.refuses(at("/new", "other"), "has another one");
+    lab.refuses(at("/t", "a"), "exists");
+    let id = lab.restore_tiered("a", 1, false).unwrap();
+    let (revision, task) = (lab.tier(id).unwrap().revision, lab.log(sweep()));
+    let attempt = Attempt { task, number: 1 };
+    lab.log(Take(attempt, "w".into()));
+
+    lab.log(at("/new", "a"));
+    assert_eq!(lab.state.task_table().store("s").unwrap().url, "/new");
+    assert_eq!(lab.tier(id).unwrap().revision, revision + 1);
+    assert_eq!(lab.end(attempt, done()), Stage::Waiting);
+}
+
+#[test]
 fn the_store_of_a_tier_may_get_another_endpoint_but_no_other_disk() {
     let mut lab = Lab::with_file_systems();
     let disk = |marker: &str| AddStore(Location { marker: marker.into(), ..store("s", false) });
