@@ -72,7 +72,9 @@ LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0
 RELEASED ?= b454e55b
 RELEASED_LEVEL ?= 6
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
-RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if $(filter-out 0,$(RELEASED_LEVEL)),spline-worker)
+RELEASED_FILES = $(if $(filter-out 0 1 2 3 4 5,$(RELEASED_LEVEL)),spline-fileserver spline-mount)
+RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if $(filter-out 0,$(RELEASED_LEVEL)),spline-worker) \
+	$(RELEASED_FILES)
 # For the nightly part older: the releases before it, each as COMMIT:LEVEL.
 OLDER ?= f350413f:5 d05b7a7:3 8c08398:0
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
@@ -127,7 +129,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools release-programs guest-images \
-	nightly nightly-tools optimised-programs prometheus nginx seaweedfs actionlint \
+	nightly nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
 # With spline-features and --examples, the tests need no second build: see tests/features/Cargo.toml.
@@ -231,7 +233,8 @@ optimised-programs: BINARIES += spline-csi
 optimised-programs: build
 
 nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark /usr/include/sys/acl.h:libacl1-dev
-nightly-tools: guest-images prometheus nginx kubernetes-tools seaweedfs schemathesis
+nightly-tools: guest-images prometheus nginx samba kubernetes-tools seaweedfs schemathesis
+	qemu/guest-nfs
 	qemu/guest-image libvirt
 	SPLINE_GUEST_SUITE=trixie qemu/guest-image tools
 	command -v pjdfstest >/dev/null || $(CARGO) install --locked --debug --root "$(TOOLS_DIR)" pjdfstest@0.2.2
@@ -303,7 +306,7 @@ soak: root nightly-tools upgrade
 
 # Builds the last released commit, unless its binaries are there. Needs the history of git. Unoptimised, because that builds faster.
 released: toolchain
-	@set -e; dir="$(RELEASED_DIR)"; test ! -x "$$dir/spline" || exit 0; \
+	@set -e; dir="$(RELEASED_DIR)"; ! ls $(foreach name,spline $(RELEASED_SERVERS),"$$dir/$(name)") >/dev/null 2>&1 || exit 0; \
 	git cat-file -e "$(RELEASED)^{commit}" || { echo "commit $(RELEASED) is missing: git fetch --unshallow, or set RELEASED_DIR"; exit 1; }; \
 	mkdir -p "$$dir/source"; git archive "$(RELEASED)" | tar -x -C "$$dir/source"; \
 	SPLINE_COMMIT="$(RELEASED)" CARGO_INCREMENTAL=0 $(CARGO) build --locked --manifest-path "$$dir/source/Cargo.toml" \
@@ -314,8 +317,8 @@ released: toolchain
 released-older:
 	set -e; for release in $(OLDER); do $(MAKE) released RELEASED=$${release%:*} RELEASED_LEVEL=$${release#*:}; done
 
-# Rehearses the rolling upgrade from the last release to this build, and the way back.
-upgrade: released test-programs
+# Rehearses the rolling upgrade from the last release to this build, and the way back. Its mounts need root.
+upgrade: $(if $(RELEASED_FILES),root) released test-programs
 	.ci/isolate memory "$(TARGET)/debug/spline-upgrade" "$(RELEASED_DIR)" $(RELEASED_LEVEL)
 
 # Breaks a copy of the store on purpose, and shows which tests notice. BREAKS=... names some of the breaks;
@@ -507,6 +510,18 @@ nginx: tools
 		apt-get download nginx && dpkg-deb --extract nginx_*.deb . && rm nginx_*.deb && \
 		ln -sf ../nginx/usr/sbin/nginx "$(TOOLS_DIR)/bin"; } || \
 		{ echo "tests need nginx: add it to PATH, or run sudo apt-get update, so that make can fetch it"; exit 1; }
+
+# So is Samba, with the libraries that this machine lacks.
+samba: tools
+	@command -v smbd >/dev/null && command -v smbclient >/dev/null || { \
+		dir="$(TOOLS_DIR)/samba"; rm -rf "$$dir"; mkdir -p "$$dir" "$(TOOLS_DIR)/bin" && cd "$$dir" && \
+		apt-get --simulate --reinstall --no-install-recommends install samba smbclient | awk '$$1 == "Inst" { print $$2 }' | \
+			xargs apt-get download && ls *.deb | xargs -I {} dpkg-deb --extract {} . && rm *.deb && \
+		libraries=$$(echo "$$dir"/usr/lib/*-linux-gnu) && for program in sbin/smbd bin/smbclient; do \
+			printf '#!/bin/sh\nexec env LD_LIBRARY_PATH="%s" "%s" "$$@"\n' "$$libraries:$$libraries/samba" "$$dir/usr/$$program" | \
+				install /dev/stdin "../bin/$${program#*/}"; \
+		done; } || \
+		{ echo "tests need smbd and smbclient: add them to PATH, or run sudo apt-get update, so that make can fetch them"; exit 1; }
 
 # Installs the packages $(3) of conda-forge into the folder $(1) of the tools, unless the programs $(2) are on PATH.
 from_conda = @for name in $(2); do command -v $$name >/dev/null || missing=$$name; done; [ -n "$$missing" ] || exit 0; \

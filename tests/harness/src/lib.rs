@@ -81,6 +81,7 @@ pub use process::Process;
 pub use qmp::Qmp;
 pub use rig::Rig;
 pub use rounds::{rounds, seed, soak_time};
+pub use rustix::process::Signal;
 pub use stalls::Stalls;
 pub use storage_daemon::StorageDaemon;
 pub use temp_dir::tempdir;

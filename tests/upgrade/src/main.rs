@@ -1,13 +1,16 @@
 //! Rehearses the rolling upgrade from a released build to this one, and the way back, while clients
 //! verify their data. In each mixed state it kills leaders and replaces a disk, so that members
 //! change and replicas are copied from one build to the other. A build of level 0 is upgraded with
-//! all servers stopped.
+//! all servers stopped. From level 6 on, a mounted file system takes part, which needs root.
 //!
 //! Called by `make upgrade`, with the directory and the level of the released binaries. It is a
 //! program, not a test of cargo, because it can not run without them. Knows: the harness, the
 //! procedure in the docs. Must never know: the libraries of the processes.
 
+mod files;
+
 use anyhow::{Context, bail, ensure};
+use files::Files;
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
@@ -25,6 +28,8 @@ const NEWEST_LEVEL: u64 = 7;
 const FOUNDS_AT_NEWEST: u64 = 4;
 /// From this level on, a schedule may have months.
 const MONTHLY_LEVEL: u64 = 4;
+/// From this level on, there are file systems.
+const FILES_LEVEL: u64 = 6;
 /// Settings of the harness that are younger than level 0.
 const UNKNOWN_AT_LEVEL_0: [&str; 2] = ["admin_socket", "scrub_rate"];
 /// So little log that new replicas need a snapshot.
@@ -35,6 +40,8 @@ const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
 
 struct Rehearsal<'a> {
     clients: Clients,
+    /// Until the level is raised.
+    files: Option<Files>,
     /// Of the released build, until the level is raised. Level 0 has no backups.
     worker: Option<Process>,
     cluster: Cluster,
@@ -114,7 +121,8 @@ impl<'a> Rehearsal<'a> {
         let worker = (level > 0).then(|| old_worker(&cluster, old)).transpose()?;
         let clients = Clients::start(&cluster, level)?;
         clients.steady.wait_for_progress(PURGED_AFTER)?;
-        Ok(Self { clients, worker, cluster, old, new })
+        let files = (level >= FILES_LEVEL).then(|| Files::start(&cluster, old)).transpose()?;
+        Ok(Self { clients, files, worker, cluster, old, new })
     }
 
     /// "Skip a release" of docs/install/upgrade.md.
@@ -143,6 +151,9 @@ impl<'a> Rehearsal<'a> {
         self.install_chunkserver(2, self.new)?;
         self.shake("old gateway", 1)?;
         self.reload_gateway(self.new)?;
+        if let Some(files) = &mut self.files {
+            files.upgrade(self.new)?;
+        }
         self.shake("all new", 0)?;
         check_all_sound(&mut self.cluster)?;
         if level < MONTHLY_LEVEL {
@@ -161,6 +172,9 @@ impl<'a> Rehearsal<'a> {
         self.shake("back: one new chunkserver, filled by old ones", 2)?;
         self.install_chunkserver(2, self.old)?;
         self.reload_gateway(self.old)?;
+        if let Some(files) = &mut self.files {
+            files.go_back(self.old)?;
+        }
         self.shake("back: all old", 1)?;
         check_all_sound(&mut self.cluster)
     }
@@ -183,6 +197,10 @@ impl<'a> Rehearsal<'a> {
         }
         must_wait_for(&self.cluster, "(gateway gateway)")?;
         self.reload_gateway(self.new)?;
+        if let Some(files) = &mut self.files {
+            must_wait_for(&self.cluster, &format!("{} (gateway", files::NAME))?;
+            files.upgrade(self.new)?;
+        }
 
         self.raise_level(from)?;
         if is_raised { self.old_build_is_refused() } else { Ok(()) }
@@ -212,6 +230,9 @@ impl<'a> Rehearsal<'a> {
     }
 
     fn use_the_newest_level(&mut self) -> anyhow::Result<()> {
+        // Without a file server, the status would have a warning.
+        let _server = self.files.take().map(|files| files.finish(&self.cluster)).transpose()?;
+
         println!("  a volume of the old build is cut while an old nebd serves it");
         insist(&self.cluster, &["snapshot", "create", &self.snapshot()])?;
         self.cluster.grow_metadata(3)?;
@@ -233,6 +254,7 @@ impl<'a> Rehearsal<'a> {
 
     fn settle(&self) -> anyhow::Result<()> {
         self.clients.go_on()?;
+        self.files.iter().try_for_each(Files::go_on)?;
         wait_until_healthy(&self.cluster)
     }
 
