@@ -115,8 +115,10 @@ fn invalidations_and_the_probe() {
 #[test]
 fn the_parent_of_a_file_handle_never_lies_above_the_mount() {
     let parent = |root, parents: &[u64]| {
-        let found = |ino: &u64| Dentry { attributes: Attributes { ino: Ino(*ino), ..FILE }, ..FOUND };
-        let dots = parents.iter().map(|it| Listed { position: 2, name: "..".into(), found: found(it) });
+        let found =
+            |ino: &u64| Dentry { attributes: Attributes { ino: Ino(*ino), ..FILE }, ..FOUND };
+        let dots =
+            parents.iter().map(|it| Listed { position: 2, name: "..".into(), found: found(it) });
         let lookup = Caller { id: 2, opcode: 1, argument: 0 };
         match Root(Ino(root)).reply_for_kernel(lookup, Reply::Entries(dots.collect()))? {
             Reply::Found(found) => Ok(found.attributes.ino.0),

@@ -196,7 +196,8 @@ fn some_requests_never_reach_the_client() {
 
 #[test]
 fn init_takes_only_its_own_features_and_refuses_an_old_kernel() -> anyhow::Result<()> {
-    for (offered, taken) in [("4:25 4:20000 4:73fffffb 4:1", 0), ("4:2d 4:20000 8:ffffffffffff", 110)]
+    for (offered, taken) in
+        [("4:25 4:20000 4:73fffffb 4:1", 0), ("4:2d 4:20000 8:ffffffffffff", 110)]
     {
         let init = Init::decode(&request(26, &format!("4:7 {offered}")))?;
         let reply = format!(

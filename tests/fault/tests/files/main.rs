@@ -10,6 +10,7 @@ mod tiered;
 mod system {
     mod direct_path;
     mod failover;
+    mod handles;
     mod handover;
     mod history;
     mod locks;
@@ -26,7 +27,9 @@ mod soak {
     mod full;
     mod guest;
     mod history;
+    mod nfs;
     mod outages;
+    mod samba;
     mod suites;
     mod tier;
     mod virtio_fs;
