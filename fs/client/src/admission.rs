@@ -13,7 +13,7 @@ use spline_files::{Change, Errno, Ino, Lock, LockOwner, LockType, Query, Write};
 use spline_process::clock::Moment;
 use std::time::Duration;
 
-/// Most open files of a mount: an eighth of its memory.
+/// Most open files of a mount: an eighth of its memory, or a quarter if all are listed.
 const HANDLES_MAX: usize = 32_768;
 /// Most calls that wait for a lock: half of the server's window.
 const LOCK_WAITS_MAX: usize = MOUNT_REQUESTS_MAX / 2;
@@ -213,7 +213,6 @@ impl Admission<'_> {
 
     /// The kernel does not unlock what an open file owns.
     fn release(&mut self, id: HandleId) -> Verdict {
-        self.cache.listing_ends.remove(&id);
         let Handle { ino, mut owners, .. } =
             self.state.handles.get(id).cloned().unwrap_or_default();
         owners.retain(|owner| !self.pass_on(*owner, ino, id));

@@ -1,7 +1,6 @@
 //! Attributes under a lease, and what is known of directories. All of it may be lost at any time.
 //! Pure.
 
-use crate::kernel::HandleId;
 use crate::new_directories::NewDirectories;
 use spline_files::{Attributes, Ino, Link};
 use spline_process::clock::Moment;
@@ -21,9 +20,6 @@ pub(crate) struct Leased {
 #[derive(Default)]
 pub(crate) struct Cache {
     leased: HashMap<Ino, Leased>,
-    /// For each open directory, its last position when its listing began. A program that renames
-    /// what it lists would otherwise meet each name again.
-    pub(crate) listing_ends: HashMap<HandleId, u64>,
     pub(crate) new_directories: NewDirectories,
 }
 

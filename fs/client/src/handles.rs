@@ -25,6 +25,15 @@ coded! {
     }
 }
 
+coded! {
+    /// The last position of a directory when a listing began. A program that renames what it lists
+    /// would otherwise meet each name again.
+    struct ListingEnd {
+        handle: HandleId,
+        position: u64,
+    }
+}
+
 /// How many handles a file has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sharing {
@@ -37,6 +46,7 @@ pub(crate) enum Sharing {
 pub(crate) struct Handles {
     all: BTreeMap<HandleId, Stored<Handle>>,
     by_inode: BTreeSet<(Ino, HandleId)>,
+    listing_ends: BTreeMap<HandleId, Stored<ListingEnd>>,
 }
 
 impl Handles {
@@ -45,7 +55,32 @@ impl Handles {
         for handle in records.take(RecordKind::Handle)? {
             handles.add(records, handle);
         }
+        for end in records.take(RecordKind::ListingEnd)? {
+            handles.add_listing_end(records, end);
+        }
         Ok(handles)
+    }
+
+    fn add_listing_end(&mut self, records: &mut Records, end: Stored<ListingEnd>) {
+        if !self.all.contains_key(&end.value.handle) {
+            records.remove(end.record);
+        } else if let Some(old) = self.listing_ends.insert(end.value.handle, end) {
+            records.remove(old.record);
+        }
+    }
+
+    pub(crate) fn set_listing_end(
+        &mut self,
+        records: &mut Records,
+        handle: HandleId,
+        position: u64,
+    ) {
+        let end = records.insert(RecordKind::ListingEnd, ListingEnd { handle, position });
+        self.add_listing_end(records, end);
+    }
+
+    pub(crate) fn listing_end(&self, id: HandleId) -> Option<u64> {
+        self.listing_ends.get(&id).map(|end| end.value.position)
     }
 
     fn add(&mut self, records: &mut Records, handle: Stored<Handle>) {
@@ -108,6 +143,9 @@ impl Handles {
         if let Some(handle) = self.all.remove(&id) {
             self.by_inode.remove(&(handle.value.ino, id));
             records.remove(handle.record);
+        }
+        if let Some(end) = self.listing_ends.remove(&id) {
+            records.remove(end.record);
         }
     }
 

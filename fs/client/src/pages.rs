@@ -91,8 +91,8 @@ struct File {
 }
 
 impl File {
-    /// For a file that an earlier client has opened. Only concurrent readers make it risky to let
-    /// the kernel take any size by itself.
+    /// For a file that an earlier client has opened. With one handle, the kernel may take any size
+    /// by itself.
     fn unknown(attributes: &Attributes, sharing: Sharing) -> Self {
         Self {
             version: attributes.version,
@@ -242,16 +242,21 @@ impl Pages {
         let needs_refresh = file.needs_refresh(size, invalidations);
         file.has_new_permissions |= permissions != file.permissions;
 
-        // Only a reply can give the kernel other permissions or a smaller size.
+        // Only a reply can give the kernel other permissions or a smaller size. Another reader can
+        // overtake that reply, so beside other handles the old pages go first, and the size later.
         if needs_refresh && sharing != Sharing::Closed {
-            if permissions == file.permissions && size >= file.size_max {
+            file.size_min = file.size_min.min(size);
+            let is_safe = sharing == Sharing::One || (!file.is_stale && size == file.size_min);
+            let may_shrink =
+                size < file.size_max && is_safe && invalidations.has_finished(file.refreshed_at);
+            if permissions == file.permissions && !may_shrink {
                 return Delivery::AfterRefresh;
             }
             if invalidations.has_finished(file.refreshed_at) {
                 file.permissions = permissions;
             }
             file.is_shrinking = size < file.size_max;
-            (file.size_min, file.size_max) = (file.size_min.min(size), size);
+            file.size_max = size;
             return Delivery::Uncached;
         }
 

@@ -18,7 +18,7 @@ pub const MEMORY_BYTES: usize = 64 << 20;
 
 /// The version of the layout and of all records.
 ///
-/// 1. The first.
+/// 1. The first. A client ignores the kinds of records that it does not know.
 const VERSION: u64 = 1;
 const VERSION_AT: usize = 0;
 const SERIAL_AT: usize = 1;
@@ -46,6 +46,8 @@ pub(crate) enum RecordKind {
     Request = 3,
     Answer = 4,
     Interrupt = 5,
+    /// Release 0.2.0 leaves these alone.
+    ListingEnd = 6,
 }
 
 /// A record in the memory. It stays there until [`Records::remove`] gets this.

@@ -342,7 +342,9 @@ impl Replies<'_> {
                 Reply::Found(Dentry { attributes: first?.attributes, timeout })
             }
             (_, Ok(Value::FirstEntries { entries, last_position })) => {
-                self.cache.listing_ends.extend(request.handle.map(|id| (id, *last_position)));
+                if let Some(id) = request.handle {
+                    self.state.handles.set_listing_end(&mut self.state.records, id, *last_position);
+                }
                 self.listing(request, entries, answer, timeout)
             }
             (_, Ok(Value::Entries(entries))) => self.listing(request, entries, answer, timeout),
@@ -388,7 +390,7 @@ impl Replies<'_> {
         answer: &Answer,
         timeout: Duration,
     ) -> Reply {
-        let end = request.handle.and_then(|id| self.cache.listing_ends.get(&id).copied());
+        let end = request.handle.and_then(|id| self.state.handles.listing_end(id));
         let entries = entries.iter().take_while(|it| end.is_none_or(|end| it.position <= end));
         let lines = entries.zip(&answer.inodes).map(|(entry, inode)| Listed {
             position: entry.position,

@@ -19,6 +19,7 @@ mod operators;
 mod quota_counter;
 mod requests;
 mod shared;
+mod snapshot_changes;
 mod snapshot_directories;
 mod ticker;
 mod tier;

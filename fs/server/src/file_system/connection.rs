@@ -5,6 +5,7 @@
 
 use super::engine::Engine;
 use super::shared::Shared;
+use super::snapshot_changes;
 use super::snapshot_directories::{self, Queries};
 use super::{lending, operators, requests};
 use crate::memory_shares::MemoryShare;
@@ -199,12 +200,12 @@ impl<'a> Conversation<'a> {
         self.with_mount(id, |mount| mount.silence = Duration::ZERO)?;
         match message {
             ToServer::Change(mut request) => {
-                snapshot_directories::waive_lock(&mut request.change);
+                snapshot_changes::waive_lock(&mut request.change);
                 queue(shared, id, Operation::Change(request), self.permit(0)?)?;
             }
             ToServer::Query { id: query_id, query } => self.query(id, query_id, query)?,
             ToServer::Replay(mut request) => {
-                snapshot_directories::waive_lock(&mut request.change);
+                snapshot_changes::waive_lock(&mut request.change);
                 self.replay(id, &request).await?;
             }
             ToServer::Replayed => {

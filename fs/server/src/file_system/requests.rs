@@ -5,7 +5,7 @@
 
 use super::cold_reads;
 use super::engine::Engine;
-use super::snapshot_directories;
+use super::snapshot_changes;
 use super::tiering::TierError;
 use crate::mounts::{
     ChangeScope, Conditions, Connection, Held, Operation, Order, Outgoing, Scope, WaitForSpace,
@@ -207,7 +207,7 @@ impl Execution<'_> {
             Err(Errno::Unsupported)
         } else {
             refusal_of(tree.change(context, &request.change))?
-                .map_err(|errno| snapshot_directories::refusal(&request.change, errno))
+                .map_err(|errno| snapshot_changes::refusal(&request.change, errno))
         };
         let (touched, blocker) = (tree.touched(), tree.blocker());
         let stored = match progress {

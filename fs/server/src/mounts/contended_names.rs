@@ -16,21 +16,21 @@ const TURN: Duration = Duration::from_secs(1);
 const NAMES_MAX: usize = 4096;
 
 #[derive(Clone, Copy)]
-struct Turn {
+struct Reservation {
     mount: MountId,
     until: Moment,
 }
 
 struct Contention {
     until: Moment,
-    turn: Option<Turn>,
+    turn: Option<Reservation>,
     /// The first mount that has had to wait for this turn.
     next: Option<MountId>,
 }
 
 impl Contention {
     fn end_turn(&mut self, now: Moment) {
-        self.turn = self.next.take().map(|mount| Turn { mount, until: now + TURN });
+        self.turn = self.next.take().map(|mount| Reservation { mount, until: now + TURN });
     }
 }
 
@@ -71,7 +71,7 @@ impl ContendedNames {
     /// After a lookup that has found nothing. A turn for which another mount waits is not renewed.
     pub(crate) fn begin_turn(&mut self, link: &Link, mount: MountId, now: Moment) {
         if let Some(name) = self.all.get_mut(link).filter(|name| name.next.is_none()) {
-            name.turn = Some(Turn { mount, until: now + TURN });
+            name.turn = Some(Reservation { mount, until: now + TURN });
         }
     }
 

@@ -111,6 +111,20 @@ fn a_smaller_size_or_other_permissions_reach_the_kernel_at_once() {
 }
 
 #[test]
+fn beside_another_handle_the_pages_go_before_the_size_shrinks() {
+    let mut scene = Scene::with_size(10);
+    scene.client.call(Call::Open(FILE));
+    scene.change(5);
+    let first = scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.may_cache(first), None);
+    scene.finish_invalidation();
+
+    let second = scene.ask(Query::Attributes(FILE));
+    assert_eq!([first, second].map(|call| scene.may_cache(call)), [Some(false); 2]);
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+}
+
+#[test]
 fn a_read_that_waits_keeps_the_invalidation_of_its_file_out_of_the_queue() {
     let mut scene = Scene::with_size(10);
     let query = Query::Read { ino: FILE, offset: 0, length: 1 };
@@ -186,8 +200,9 @@ fn an_open_keeps_no_pages_that_an_earlier_open_may_still_be_dropping() {
 }
 
 #[test]
-fn a_listing_ends_at_the_last_position_of_its_start() {
-    let mut client = Client::start(memory());
+fn a_listing_ends_at_the_last_position_of_its_start_also_with_the_next_client() {
+    let memory = memory();
+    let mut client = Client::start(memory.clone());
     let handle = Some(client.open());
     let entry = |position| Entry { position, name: "a".into(), ino: FILE };
     let first = Value::FirstEntries { entries: vec![entry(3)], last_position: 4 };
@@ -203,6 +218,7 @@ fn a_listing_ends_at_the_last_position_of_its_start() {
         let answer = Answer { inodes, ..Answer::bare(id, Ok(value)) };
         client.take_message(ToMount::Answer(answer), Moment::now());
         assert!(matches!(&client.kernel.replies[&call], Ok(Reply::Entries(it)) if it.len() == 1));
+        client = Client::start(memory.clone());
     }
 }
 

@@ -1,13 +1,14 @@
 //! Answers the queries of one connection about `.snapshots`. Each is a task of its own that only
 //! waits, so neither the live tree's thread nor other answers wait for a snapshot.
 
+use super::SnapshotDirectories;
 use super::ancestors::Ancestors;
 use super::list::Snapshot;
 use super::numbers::{Node, OldInode, Tag};
 use super::open_trees::SHARE_MAX;
 use super::questions::{Finding, Question, errno_of};
-use super::{SnapshotDirectories, is_reserved};
 use crate::file_system::shared::Shared;
+use crate::file_system::snapshot_changes::is_reserved;
 use crate::storage::VolumeIo;
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -499,9 +499,10 @@ fn the_config_space_is_read_in_parts_and_never_written() {
 
 #[test]
 fn a_front_end_that_ignores_large_blocks_causes_one_warning() {
-    assert!(!Device::fresh(false).may_warn_of_block_size);
-
     let mut export = export();
+    export.geometry.block_size = BlockSize::B512;
+    assert!(!Device::new(&export, SHAPE, false).may_warn_of_block_size);
+
     export.geometry.block_size = BlockSize::B4096;
     let mut device = Device::new(&export, SHAPE, false);
     device.does(Request::SetFeatures(MODERN | config_space::BLK_SIZE));

@@ -1,6 +1,6 @@
 //! Sorts the calls by file, and finds out when other mounts must see each change of content.
 
-use crate::history::call::{Call, FileOp, Moment, NameOp, Op, Run, Span};
+use crate::history::call::{Call, FileOp, MOUNTS, Moment, NameOp, Op, Run, Span};
 use spline_files::Ino;
 use std::collections::BTreeMap;
 
@@ -48,6 +48,8 @@ pub(super) struct Observation<'a> {
 pub(super) struct FileHistory<'a> {
     pub(super) changes: Vec<Change<'a>>,
     pub(super) observations: Vec<Observation<'a>>,
+    /// How many descriptors each mount has opened.
+    pub(super) descriptors: [usize; MOUNTS as usize],
 }
 
 #[derive(Default)]
@@ -63,8 +65,12 @@ pub(super) fn by_file(calls: &[Call]) -> BTreeMap<Ino, FileHistory<'_>> {
     for call in calls {
         match &call.op {
             Op::File { descriptor, op } => {
-                let state = states.entry((call.process, *descriptor)).or_default();
-                files.entry(descriptor.ino).or_default().add(call, op, descriptor.opened, state);
+                let file = files.entry(descriptor.ino).or_default();
+                let state = states.entry((call.process, *descriptor)).or_insert_with(|| {
+                    file.descriptors[call.mount() as usize] += 1;
+                    DescriptorState::default()
+                });
+                file.add(call, op, descriptor.opened, state);
             }
             Op::Name { op: NameOp::Stat(Some(status)), .. } => {
                 let observation = Observation { call, refreshed: None };

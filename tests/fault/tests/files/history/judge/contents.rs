@@ -91,10 +91,12 @@ struct View<'a> {
     /// Changes of other mounts bind if they were published before.
     horizon: Moment,
     may_miss_size: bool,
+    may_miss_truncation: bool,
 }
 
 impl<'a> View<'a> {
-    /// Applies the exceptions for mappings, and for a file that this host and another write.
+    /// Applies the exceptions for mappings, and for a file that another host truncates, or writes
+    /// while this host does.
     fn new(file: &'a FileHistory<'a>, observation: &Observation<'a>) -> Self {
         let Observation { call, refreshed } = *observation;
         let changes = Vec::from_iter(file.changes.iter().filter(|it| it.call.begin <= call.end));
@@ -106,14 +108,17 @@ impl<'a> View<'a> {
         let may_miss_size = refreshed.is_some()
             && own().any(|it| it.call.overlaps(call))
             && own().count() < changes.len();
-        Self { call, changes, horizon, may_miss_size }
+        let is_read = is_mapped || matches!(call.op, Op::File { op: FileOp::Read { .. }, .. });
+        let may_miss_truncation = is_read && file.descriptors[call.mount() as usize] > 1;
+        Self { call, changes, horizon, may_miss_size, may_miss_truncation }
     }
 
     fn binds(&self, change: &Change<'_>, byte: Byte) -> bool {
         let is_own = change.call.mount() == self.call.mount();
         // An own append lies behind those of others, so it is missed with them.
-        let is_excused =
-            self.may_miss_size && !matches!(byte, Byte::Tag(_)) && (!is_own || change.is_append());
+        let misses_size = self.may_miss_size && (!is_own || change.is_append());
+        let misses_truncation = self.may_miss_truncation && !is_own && change.tag.is_none();
+        let is_excused = (misses_size || misses_truncation) && !matches!(byte, Byte::Tag(_));
         let begin = if is_own { self.call.begin } else { self.horizon };
         !is_excused && change.is_before(self.call.mount(), begin)
     }
