@@ -69,7 +69,7 @@ struct File {
     permissions: Permissions,
     /// They have changed, and a write may have overtaken the reply that said so.
     has_new_permissions: bool,
-    /// Another mount has changed it since it was opened.
+    /// Another mount has changed it since it was opened, or just before.
     is_shared: bool,
     /// It was read or written since its pages were last dropped.
     may_have_pages: bool,
@@ -206,10 +206,10 @@ impl Pages {
             return;
         };
         let had_size = file.size_min == file.size;
-        // Otherwise the kernel expects an append in the wrong place.
-        let is_own = by != Cause::NoChange
-            && version == file.version.wrapping_add(1)
-            && (had_size || by != Cause::Append);
+        // The kernel has placed an append by the size that it had when the call began.
+        let is_misplaced = by == Cause::Append && (!had_size || file.is_shared);
+        let is_own =
+            by != Cause::NoChange && version == file.version.wrapping_add(1) && !is_misplaced;
         (file.version, file.size, file.withheld_calls_left) = (version, size, 0);
         if !is_own {
             file.is_stale |= file.may_have_pages;
@@ -292,6 +292,10 @@ impl Pages {
         self.files.get(&ino).is_some_and(|file| file.is_shrinking)
     }
 
+    pub(crate) fn is_storing(&self, ino: Ino, invalidations: &Invalidations) -> bool {
+        self.files.get(&ino).is_some_and(|file| !invalidations.has_finished(file.stored_at))
+    }
+
     pub(crate) fn is_stale(&self, ino: Ino) -> bool {
         self.files.get(&ino).is_none_or(|file| file.is_stale)
     }
@@ -305,10 +309,16 @@ impl Pages {
     }
 
     /// Whether a mapping may have data from this offset on that the server lacks.
-    pub(crate) fn may_be_dirty(&self, ino: Ino, offset: u64) -> bool {
-        let may_be_dirty =
-            |it: &File| it.may_be_mapped && it.may_have_pages && offset < it.size_max;
-        self.files.get(&ino).is_none_or(may_be_dirty)
+    pub(crate) fn may_be_dirty(
+        &self,
+        ino: Ino,
+        offset: u64,
+        invalidations: &Invalidations,
+    ) -> bool {
+        self.files.get(&ino).is_none_or(|file| {
+            let has_pages = file.may_have_pages || !invalidations.has_finished(file.refreshed_at);
+            file.may_be_mapped && has_pages && offset < file.size.max(file.size_max)
+        })
     }
 
     /// Whether the kernel may have a smaller size.
@@ -361,7 +371,7 @@ impl Pages {
         let Some(byte) = byte else { return };
 
         let offset = size - 1;
-        file.may_have_pages = true;
+        (file.may_have_pages, file.is_shared) = (true, true);
         file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, offset, byte });
         file.stored_at = file.refreshed_at;
         // The byte may be older than the page that it lands in.

@@ -152,7 +152,8 @@ impl Refresh {
             let sharing = cx.state.handles.sharing(file.ino);
             cx.pages.drop_all(&file, sharing, cx.invalidations, cx.kernel);
         }
-        let has_writer = cx.state.handles.of(file.ino).any(|handle| handle.has_written);
+        let has_writer =
+            cx.state.handles.of(file.ino).any(|it| it.has_written && !it.bypasses_pages);
         if cx.pages.may_map_last_byte(&file, has_writer) {
             cx.pages.grow(&file, None, cx.invalidations, cx.kernel);
         }

@@ -86,13 +86,17 @@ impl Replies<'_> {
         }
     }
 
-    /// Replies to the locks and appends whose invalidations have finished.
+    /// Replies to the locks, appends and truncations whose invalidations have finished.
     pub(crate) fn release_held(&mut self) {
         while let Some(number) = self.invalidations.next_reply(self.now) {
-            let Some(request) = self.state.slots.hold_reply(number, false) else { continue };
-            let reply =
-                request.append().map_or(Reply::Done, |it| Reply::Written(it.data.len() as u32));
-            self.kernel.reply(request.caller, Ok(reply));
+            let Some(request) = self.state.slots.hold_reply(number, false).cloned() else {
+                continue;
+            };
+            let answer = self.state.slots.get(number).and_then(|slot| slot.answer.as_ref());
+            let Some(answer) = answer.map(|it| it.value.clone()) else { continue };
+            if let Some(reply) = self.reply_of(&request, &answer, Duration::ZERO).transpose() {
+                self.kernel.reply(request.caller, reply);
+            }
             self.state.set_durable(self.state.durable());
         }
     }
@@ -146,6 +150,19 @@ impl Replies<'_> {
         true
     }
 
+    /// The kernel takes the size of this reply at once, so a stored byte must not follow it.
+    fn delays_truncation(&mut self, request: &Request, answer: &Answer) -> bool {
+        let Some(Change::SetAttributes { ino, .. }) = request.change() else { return false };
+        if answer.result.is_err() || !self.pages.is_storing(*ino, self.invalidations) {
+            return false;
+        }
+
+        let number = ChangeNumber(answer.id);
+        self.invalidations.reply_later(number, Some(self.now + DROP_LIMIT));
+        self.state.slots.hold_reply(number, true);
+        true
+    }
+
     /// Returns whether an append has bypassed a page, which is now being dropped.
     fn drop_last_page(&mut self, request: &Request, answer: &Answer) -> bool {
         let (Some(append), Some(inode)) = (request.append(), answer.inodes.first()) else {
@@ -181,7 +198,8 @@ impl Replies<'_> {
         };
 
         let (number, goal) = (ChangeNumber(answer.id), Goal::WriteBack { ino, offset });
-        self.pages.may_be_dirty(ino, offset) && self.refreshes.begin(number, goal, self.state)
+        self.pages.may_be_dirty(ino, offset, self.invalidations)
+            && self.refreshes.begin(number, goal, self.state)
     }
 
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
@@ -267,7 +285,9 @@ impl Replies<'_> {
                 self.kernel.reply(caller, Err(Errno::Interrupted));
             }
             _ if self.delays_lock(request, answer) || self.delays_append(request, answer) => return,
-            _ if self.delays_seek(request, answer) => return,
+            _ if self.delays_truncation(request, answer) || self.delays_seek(request, answer) => {
+                return;
+            }
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
                 let Some(reply) = self.reply_of(request, answer, lease).transpose() else { return };

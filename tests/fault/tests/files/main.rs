@@ -12,7 +12,6 @@ mod system {
     mod failover;
     mod handles;
     mod handover;
-    mod history;
     mod locks;
     mod mount_role;
     mod parts;

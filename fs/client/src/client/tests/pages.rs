@@ -1,7 +1,8 @@
 //! What the kernel is told of a regular file that changes.
 
 use super::*;
-use spline_files::Entry;
+use crate::handles::Sharing;
+use spline_files::{AttributeChanges, Entry};
 use std::time::Duration;
 
 const LAST_BYTE: u8 = b'z';
@@ -173,6 +174,64 @@ fn nothing_is_withheld_after_another_mount_has_changed_the_mode() {
         let call = scene.ask(Query::Attributes(FILE));
         assert_eq!(scene.may_cache(call), Some(true));
     }
+}
+
+#[test]
+fn an_append_to_a_shared_file_may_leave_the_kernel_with_a_smaller_size() {
+    let mut scene = Scene::with_size(10);
+    scene.change(20);
+    scene.ask(Query::Attributes(FILE));
+    scene.finish_invalidation();
+    scene.finish_invalidation();
+
+    scene.file.size = 24;
+    scene.client.write(scene.handle, None);
+    scene.serve();
+    scene.ask(Query::Attributes(FILE));
+    let size = Invalidation::Size { ino: FILE, offset: 23, byte: LAST_BYTE };
+    assert_eq!(scene.client.kernel.invalidations.last(), Some(&size));
+}
+
+#[test]
+fn the_next_client_gives_readers_the_size_beside_a_handle_that_appends() {
+    let memory = memory();
+    let mut client = Client::start(memory.clone());
+    let [handle, _reader] = [(); 2].map(|()| client.open());
+    client.write(handle, None);
+    client.answer(1);
+    client.take_message(ToMount::Durable(ChangeNumber(100)), Moment::now());
+
+    let file = Scene::with_size(10).file;
+    let mut scene = Scene { client: Client::start(memory), file, handle };
+    scene.client.kernel.last_call = client.kernel.last_call;
+    scene.ask(Query::Attributes(FILE));
+    let size = Invalidation::Size { ino: FILE, offset: 9, byte: LAST_BYTE };
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
+}
+
+#[test]
+fn a_truncation_returns_after_the_byte_that_would_raise_the_size_again() {
+    let mut scene = Scene::with_size(10);
+    scene.change(20);
+    scene.ask(Query::Attributes(FILE));
+
+    let changes = AttributeChanges { size: Some(5), ..AttributeChanges::default() };
+    let change = Change::SetAttributes { ino: FILE, changes };
+    let call = scene.client.call(Call::Change { handle: Some(scene.handle), change });
+    scene.serve();
+    scene.finish_invalidation();
+    assert_eq!(scene.may_cache(call), None);
+    scene.finish_invalidation();
+    assert_eq!(scene.may_cache(call), Some(false));
+}
+
+#[test]
+fn a_seek_waits_also_for_pages_that_are_being_dropped() {
+    let mut scene = Scene::with_size(10);
+    let client = &mut scene.client;
+    client.pages.drop_all(&scene.file, Sharing::One, &mut client.invalidations, &mut client.kernel);
+    let call = scene.ask(Query::Seek { ino: FILE, offset: 2, finds_hole: false });
+    assert_eq!(scene.client.kernel.replies.get(&call), None);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The test that calls [`work`] if [`is_worker`] says so.
-const ENTRY: &str = "system::history::all_results_keep_the_promises_under_kills";
+const ENTRY: &str = "soak::history::all_results_keep_the_promises_for_long";
 const PROCESS_VARIABLE: &str = "SPLINE_HISTORY_PROCESS";
 const MOUNT_VARIABLE: &str = "SPLINE_HISTORY_MOUNT";
 /// The user and group of the first process. Each has its own.

@@ -23,6 +23,9 @@ const DATA_BYTES: usize = 64 << 10;
 
 #[test]
 fn all_results_keep_the_promises_for_long() -> Result<()> {
+    if history::is_worker() {
+        return history::work();
+    }
     history::check_on_this_host(soak_time(USUAL_DURATION)?)
 }
 

@@ -95,14 +95,15 @@ fn check_through(fault: Fault, step: usize, guest: &mut Guest, server: &mut Proc
     let mut run = |command: &str| guest.ask(command, "done").map(drop);
     match fault {
         Fault::DropCaches => run(&format!("drop; check {step}")),
-        Fault::KillClient => run(&format!("kill_client; drop; check {step}")),
+        Fault::KillClient => run(&format!("find_client; kill -9 $client; drop; check {step}")),
         Fault::KillServer => {
             server.restart()?;
             run(&format!("drop; check {step}"))
         }
         Fault::KillBothDuringCall => {
             server.kill9()?;
-            run(&format!("check {step} & job=$!; wait_for_blocked_call; kill_client"))?;
+            run(&format!("find_client; check {step} & job=$!"))?;
+            run("wait_for_blocked_call; kill -9 $client")?;
             server.start()?;
             run("wait $job")
         }

@@ -35,13 +35,14 @@ drop() {
 	echo 3 >/proc/sys/vm/drop_caches
 }
 
-kill_client() {
+find_client() {
 	client=$(pgrep -of 'spline-mount serve shared /mnt/a')
-	kill -9 "$client"
 }
 
+# It starts no program: one that ends closes the written file, and so waits for the server too.
 wait_for_blocked_call() {
-	until [ "$(cat /sys/fs/fuse/connections/*/waiting)" -gt 0 ]; do sleep 0.1; done
+	set -- /sys/fs/fuse/connections/*/waiting
+	until read -r waiting <"$1" && [ "$waiting" -gt 0 ]; do :; done
 }
 
 # check STEP. It uses no absolute path of NFS, which the kernel would look up again after ESTALE.

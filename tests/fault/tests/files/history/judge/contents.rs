@@ -135,7 +135,8 @@ impl<'a> View<'a> {
         let offsets = BTreeSet::from_iter(borders.filter(|offset| span.contains(*offset)));
         let offset = offsets.into_iter().find(|offset| !self.allows(&near, *offset, byte))?;
 
-        if near.iter().any(|it| it.span.contains(offset)) {
+        // A size depends on the changes behind the byte too.
+        if byte != Byte::BehindEnd && near.iter().any(|it| it.span.contains(offset)) {
             near.retain(|it| it.span.contains(offset));
         }
         let mut shown = latest(near.iter().map(|it| it.call).collect());
