@@ -341,6 +341,11 @@ impl Pages {
         self.files.get(&attributes.ino).is_some_and(|file| file.size < attributes.size)
     }
 
+    /// The newest that the server has told.
+    pub(crate) fn version(&self, ino: Ino) -> Option<u64> {
+        self.files.get(&ino).map(|file| file.version)
+    }
+
     pub(crate) fn refreshed_at(&self, ino: Ino) -> Position {
         self.files.get(&ino).map(|file| file.refreshed_at).unwrap_or_default()
     }
@@ -361,7 +366,7 @@ impl Pages {
     /// to the next reply.
     pub(crate) fn grow(
         &mut self,
-        &Attributes { ino, version, size, .. }: &Attributes,
+        &Attributes { ino, size, .. }: &Attributes,
         byte: Option<u8>,
         invalidations: &mut Invalidations,
         kernel: &mut dyn Kernel,
@@ -374,11 +379,6 @@ impl Pages {
         (file.may_have_pages, file.is_shared) = (true, true);
         file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, offset, byte });
         file.stored_at = file.refreshed_at;
-        // The byte may be older than the page that it lands in.
-        if file.version != version {
-            file.refreshed_at =
-                invalidations.begin(kernel, Invalidation::PagesFrom { ino, offset });
-        }
     }
 
     /// For a new connection. A server that has died may have overwritten data without raising the

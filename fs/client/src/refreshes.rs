@@ -37,7 +37,9 @@ enum Step {
     /// for a cold read would hold up those of all other files.
     AwaitsReads(ChangeNumber),
     /// Only data can raise the kernel's size, so the server is asked for the file's last byte.
+    /// That is of this version, or newer.
     AwaitsByte {
+        version: Option<u64>,
         until: Moment,
     },
     AwaitsKernel {
@@ -71,16 +73,21 @@ impl Refreshes {
     /// Returns whether the answer has a file's last byte, and so is not for the caller.
     pub(crate) fn take_byte(&mut self, answer: &Answer, cx: &mut Context) -> bool {
         let number = ChangeNumber(answer.id);
-        let Some(Refresh { goal: Goal::Show(file), step: step @ Step::AwaitsByte { .. } }) =
-            self.all.get_mut(&number)
-        else {
+        let Some(Refresh { goal: Goal::Show(file), step }) = self.all.get_mut(&number) else {
             return false;
         };
+
+        let Step::AwaitsByte { version, until } = *step else { return false };
 
         let byte = match &answer.result {
             Ok(Value::Bytes(bytes)) if bytes.is_empty() || cx.pages.has_shrunk(file) => {
                 self.all.remove(&number);
                 cx.outbox.extend(cx.state.slots.message(number, cx.now));
+                return true;
+            }
+            // Other readers may have a newer page, which this byte would spoil.
+            Ok(_) if version != cx.pages.version(file.ino) && cx.pages.lacks_size(file) => {
+                *step = cx.ask_for_byte(number, file, until);
                 return true;
             }
             Ok(Value::Bytes(bytes)) => bytes.first().copied(),
@@ -108,7 +115,7 @@ impl Refresh {
         }
         let is_due = match self.step {
             Step::AwaitsReads(_) | Step::AskedAgain => false,
-            Step::AwaitsByte { until } => until <= cx.now,
+            Step::AwaitsByte { until, .. } => until <= cx.now,
             Step::AwaitsKernel { position, until } => {
                 cx.invalidations.has_finished(position) || until <= cx.now
             }
@@ -161,13 +168,17 @@ impl Refresh {
             return Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)));
         }
 
-        let query = Query::Read { ino: file.ino, offset: file.size - 1, length: 1 };
-        cx.outbox.push(ToServer::Query { id: number.0, query });
-        Some(Step::AwaitsByte { until: cx.now + DROP_LIMIT })
+        Some(cx.ask_for_byte(number, &file, cx.now + DROP_LIMIT))
     }
 }
 
 impl Context<'_> {
+    fn ask_for_byte(&mut self, number: ChangeNumber, file: &Attributes, until: Moment) -> Step {
+        let query = Query::Read { ino: file.ino, offset: file.size - 1, length: 1 };
+        self.outbox.push(ToServer::Query { id: number.0, query });
+        Step::AwaitsByte { version: self.pages.version(file.ino), until }
+    }
+
     fn await_kernel(&self, position: Position) -> Step {
         Step::AwaitsKernel { position, until: self.now + DROP_LIMIT }
     }

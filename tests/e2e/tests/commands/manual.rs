@@ -140,7 +140,7 @@ fn registered() -> anyhow::Result<BTreeSet<String>> {
         let path = file.to_string_lossy();
         let Some((owner, _)) = path.split_once("/src/") else { continue };
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-        if !code.contains("prometheus_client::registry::") {
+        if path.starts_with("tests/") || !code.contains("prometheus_client::registry::") {
             continue;
         }
         let texts: Vec<&str> = code.split('"').chain([""]).collect();

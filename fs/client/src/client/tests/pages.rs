@@ -235,6 +235,27 @@ fn a_seek_waits_also_for_pages_that_are_being_dropped() {
 }
 
 #[test]
+fn a_byte_that_may_be_older_than_the_pages_is_asked_for_again() {
+    let mut scene = Scene::with_size(10);
+    scene.change(20);
+    let call = scene.client.call(Call::Query { handle: None, query: Query::Attributes(FILE) });
+    let Some(ToServer::Query { id, .. }) = scene.client.outbox.pop() else { panic!("not sent") };
+    let inodes = vec![LeasedInode { attributes: scene.file, has_lease: false }];
+    let answer = Answer { inodes, ..Answer::bare(id, Ok(Value::Inode(FILE))) };
+    scene.client.take_message(ToMount::Answer(answer), Moment::now());
+    scene.client.outbox.clear();
+
+    scene.change(20);
+    scene.ask(Query::Lookup(link("a")));
+    let old_byte = Answer::bare(id, Ok(Value::Bytes("a".into())));
+    scene.client.take_message(ToMount::Answer(old_byte), Moment::now());
+    scene.serve();
+    let size = Invalidation::Size { ino: FILE, offset: 19, byte: LAST_BYTE };
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
+    assert_eq!(scene.may_cache(call), None);
+}
+
+#[test]
 fn a_seek_over_a_hole_is_asked_again_when_mapped_pages_are_written_back() {
     let mut scene = Scene::with_size(10);
     let seek = || Query::Seek { ino: FILE, offset: 2, finds_hole: false };
