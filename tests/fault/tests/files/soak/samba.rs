@@ -41,6 +41,7 @@ disable spoolss = yes
 usershare max shares = 0
 map to guest = bad user
 guest ok = yes
+force directory mode = 0777
 smb2 max read = 65536
 smb2 max write = 65536
 ";
