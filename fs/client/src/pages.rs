@@ -221,9 +221,7 @@ impl Pages {
         if had_size {
             file.size_min = size;
         }
-        // For a shared file the kernel's own check of the mtime stays, as a second guard.
-        let may_withhold = file.may_have_pages && !file.has_new_permissions && !file.is_shared;
-        if by != Cause::OtherChange && may_withhold {
+        if by != Cause::OtherChange && file.may_have_pages && !file.has_new_permissions {
             file.withheld_calls_left = size.div_ceil(BLOCK_BYTES) * WITHHELD_CALLS_PER_BLOCK;
         }
     }

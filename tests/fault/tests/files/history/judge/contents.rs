@@ -5,6 +5,9 @@ use super::{Evidence, Rule, Verdict, latest};
 use crate::history::call::{Call, FileOp, MOUNTS, Moment, NameOp, Op, Run, Span};
 use std::collections::BTreeSet;
 
+/// Linux may split a write at each multiple of this.
+const PAGE_BYTES: u64 = 4096;
+
 /// What a result says of a byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Byte {
@@ -176,10 +179,21 @@ impl<'a> View<'a> {
                     .any(|it| self.binds(it, byte) && cut.is_none_or(|cut| cut.precedes(it)))
             })
         };
+        // A truncation can fall between the parts of a write, whose later part then makes the hole.
+        let next_page = (offset + 1).next_multiple_of(PAGE_BYTES);
+        let is_split_by = |cut: &Change<'_>| {
+            let mut writes = near.iter().filter(|it| it.tag.is_some() && !it.is_append());
+            writes.any(|it| {
+                it.span.end > next_page
+                    && it.call.mount() != cut.call.mount()
+                    && !it.precedes(cut)
+                    && !cut.precedes(it)
+            })
+        };
         // As on ext4, a read may see zeros where a truncation is under way.
         let may_be_zero = || {
             cuts().any(|cut| {
-                cut.is_some_and(|cut| !self.binds(cut, byte))
+                cut.is_some_and(|cut| !self.binds(cut, byte) || is_split_by(cut))
                     || extensions().any(|it| cut.is_none_or(|cut| !it.precedes(cut)))
             })
         };
