@@ -16,7 +16,7 @@ mod engine;
 mod freeing;
 mod lending;
 mod operators;
-mod quota_counter;
+mod quota_count_task;
 mod requests;
 mod shared;
 mod snapshot_changes;
@@ -35,7 +35,7 @@ use crate::volume::Volume;
 use engine::Engine;
 use futures_util::FutureExt;
 use shared::Shared;
-use snapshot_directories::questions::{self, Finding, Question, Reply};
+use snapshot_directories::snapshot_thread::{self, Finding, Question, Reply};
 use spline_files::limits::MOUNTS_MAX;
 use spline_files::{Errno, Origin, Usage};
 use spline_process::clock::Moment;
@@ -268,7 +268,7 @@ impl Thread {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(committer::run(shared.clone()).boxed_local());
         tasks.spawn_local(cleaner::run(shared.clone()).boxed_local());
-        tasks.spawn_local(quota_counter::run(shared.clone()).boxed_local());
+        tasks.spawn_local(quota_count_task::run(shared.clone()).boxed_local());
         tasks.spawn_local(freeing::run(shared.clone()).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::MOVES).boxed_local());
         tasks.spawn_local(tier::run_jobs(shared.clone(), tier::DELETION).boxed_local());
@@ -317,7 +317,7 @@ impl Thread {
                     Some(Command::Hold(grant)) => drop(tasks.spawn_local(hold(shared.clone(), grant).boxed_local())),
                     Some(Command::Ask(question, reply)) => {
                         idle_limit = QUESTION_IDLE_LIMIT;
-                        let answer = questions::answer(shared.clone(), question, reply);
+                        let answer = snapshot_thread::answer(shared.clone(), question, reply);
                         tasks.spawn_local(answer.boxed_local());
                     }
                 },
@@ -350,7 +350,7 @@ async fn idle(shared: &Shared, patience: Duration) {
 
     loop {
         shared.until(|engine| engine.mounts.all.is_empty()).await;
-        quota_counter::finish(shared).await;
+        quota_count_task::finish(shared).await;
         // What it deletes may leave work for the tier, and the other way round.
         cleaner::finish(shared).await;
         if tier::is_idle(&shared.engine()) {

@@ -2,7 +2,7 @@
 //! never know the metadata servers.
 //!
 //! The [`numbers`] of its inodes say what they are, so nothing is stored. Their [`queries`] pass
-//! the queue of their mount, and become [`questions`] to the thread of one of the [`open_trees`].
+//! the queue of their mount, and then go to the [`snapshot_thread`] of one of the [`open_trees`].
 //! The [`list`] has the names of the snapshots, and the [`ancestors`] decide who may enter.
 
 mod ancestors;
@@ -10,7 +10,7 @@ mod list;
 mod numbers;
 mod open_trees;
 mod queries;
-pub(super) mod questions;
+pub(super) mod snapshot_thread;
 
 pub use open_trees::OpenTrees;
 pub(super) use queries::{Queries, is_about_snapshots};
@@ -18,7 +18,7 @@ pub(super) use queries::{Queries, is_about_snapshots};
 use super::FileSystem;
 use futures_util::future::BoxFuture;
 use list::List;
-use questions::Finding;
+use snapshot_thread::Finding;
 use spline_files::{Errno, Ino};
 use spline_types::lock::Mutex;
 use spline_types::{Era, VolumeId};

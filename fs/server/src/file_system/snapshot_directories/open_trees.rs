@@ -2,7 +2,7 @@
 //! itself when it is idle. The least recently used one makes room for another.
 
 use super::SnapshotDirectories;
-use super::questions::{Finding, Question};
+use super::snapshot_thread::{Finding, Question};
 use crate::file_system::{End, FileSystem};
 use crate::storage::VolumeIo;
 use spline_files::Errno;

@@ -6,7 +6,7 @@ use super::ancestors::Ancestors;
 use super::list::Snapshot;
 use super::numbers::{Node, OldInode, Tag};
 use super::open_trees::SHARE_MAX;
-use super::questions::{Finding, Question, errno_of};
+use super::snapshot_thread::{Finding, Question, errno_of};
 use crate::file_system::shared::Shared;
 use crate::file_system::snapshot_changes::is_reserved;
 use crate::storage::VolumeIo;
