@@ -162,8 +162,9 @@ impl Execution<'_> {
 
     /// The callers of other changes still wait, so only writes must precede a query.
     fn may_overtake(&self, query: &Query, written: &BTreeSet<Ino>) -> bool {
+        let names = &self.engine.mounts.contended_names;
         match query {
-            Query::Lookup(link) if self.engine.mounts.contended_names.contains(link) => false,
+            Query::Lookup(link) if names.has_lost(link, self.mount) => false,
             _ if written.is_empty() => true,
             Query::Sync => false,
             Query::Read { ino, .. } | Query::ReadOrLocate { ino, .. } => !written.contains(ino),
@@ -289,7 +290,7 @@ impl Execution<'_> {
             }
             (Change::Lock { ino, .. }, Err(Errno::Again)) => mounts.refuse_lock(mount, *ino),
             (Change::Create(create), Err(Errno::Stale)) => {
-                mounts.contended_names.note_race(&create.link, now);
+                mounts.contended_names.note_race(&create.link, mount, now);
                 opening.metrics.create_races.inc();
             }
             _ => effects.unlocked.iter().for_each(|ino| mounts.announce_unlock(*ino)),
@@ -423,6 +424,7 @@ impl Execution<'_> {
         // about orphans has to follow.
         if let Query::Lookup(link) = query
             && self.engine.mounts.all.get(&self.mount).is_some_and(|mount| mount.is_ready)
+            && self.engine.mounts.contended_names.has_lost(link, self.mount)
             && self.engine.mounts.contended_names.must_wait(link, self.mount, self.now)
         {
             return Ok(Outcome::Blocked);
@@ -454,6 +456,7 @@ impl Execution<'_> {
 
         let names = &mut self.engine.mounts.contended_names;
         match (query, &result) {
+            (Query::Lookup(link), _) if !names.has_lost(link, self.mount) => {}
             (Query::Lookup(link), Err(Errno::NotFound)) => {
                 names.begin_turn(link, self.mount, self.now)
             }

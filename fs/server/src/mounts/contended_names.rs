@@ -2,14 +2,15 @@
 //!
 //! For an open with `O_CREAT`, Linux looks the name up, and creates it if it is missing. If another
 //! mount makes it in between, the create may get `Stale`, and Linux tries again, but only once. So
-//! for a while after such a race, a mount that finds the name missing has it to itself.
+//! for a while after such a race, the loser has the name to itself when it finds the name missing.
+//! A `stat` makes the same lookup, so the lookups of other mounts neither take nor await a turn.
 
 use spline_files::{Link, MountId};
 use spline_process::clock::Moment;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// How long a name is contended after a race.
+/// How long a mount takes turns after it has lost a race.
 const CONTENTION: Duration = Duration::from_secs(5);
 /// Longest wait for the create that follows a lookup. After a `stat` none comes.
 const TURN: Duration = Duration::from_secs(1);
@@ -21,8 +22,10 @@ struct Reservation {
     until: Moment,
 }
 
+#[derive(Default)]
 struct Contention {
-    until: Moment,
+    /// The mounts that have lost a race, and until when they take turns.
+    losers: BTreeMap<MountId, Moment>,
     turn: Option<Reservation>,
     /// The first mount that has had to wait for this turn.
     next: Option<MountId>,
@@ -41,20 +44,18 @@ pub(crate) struct ContendedNames {
 }
 
 impl ContendedNames {
-    pub(crate) fn note_race(&mut self, link: &Link, now: Moment) {
-        let until = now + CONTENTION;
-        if let Some(name) = self.all.get_mut(link) {
-            name.until = until;
-        } else if self.all.len() < NAMES_MAX {
-            self.all.insert(link.clone(), Contention { until, turn: None, next: None });
+    pub(crate) fn note_race(&mut self, link: &Link, loser: MountId, now: Moment) {
+        if self.all.len() < NAMES_MAX || self.all.contains_key(link) {
+            self.all.entry(link.clone()).or_default().losers.insert(loser, now + CONTENTION);
         }
     }
 
-    pub(crate) fn contains(&self, link: &Link) -> bool {
-        self.all.contains_key(link)
+    /// Whether a mount's lookups of a name take turns.
+    pub(crate) fn has_lost(&self, link: &Link, mount: MountId) -> bool {
+        self.all.get(link).is_some_and(|name| name.losers.contains_key(&mount))
     }
 
-    /// Whether a mount must wait before it looks a name up, or makes it.
+    /// Whether a mount must wait before it makes a name, or a loser before it looks the name up.
     pub(crate) fn must_wait(&mut self, link: &Link, mount: MountId, now: Moment) -> bool {
         let Some(name) = self.all.get_mut(link) else { return false };
         if name.turn.is_some_and(|turn| turn.until <= now) {
@@ -68,14 +69,14 @@ impl ContendedNames {
         waits
     }
 
-    /// After a lookup that has found nothing. A turn for which another mount waits is not renewed.
+    /// After a loser has found nothing. A turn for which another mount waits is not renewed.
     pub(crate) fn begin_turn(&mut self, link: &Link, mount: MountId, now: Moment) {
         if let Some(name) = self.all.get_mut(link).filter(|name| name.next.is_none()) {
             name.turn = Some(Reservation { mount, until: now + TURN });
         }
     }
 
-    /// After any other lookup, and after an attempt to make the name.
+    /// After any other lookup of a loser, and after an attempt to make the name.
     pub(crate) fn end_turn(&mut self, link: &Link, now: Moment) {
         if let Some(name) = self.all.get_mut(link) {
             self.has_passed_turn |= name.next.is_some();
@@ -89,7 +90,10 @@ impl ContendedNames {
     }
 
     pub(super) fn expire(&mut self, now: Moment) {
-        self.all.retain(|_, name| name.until > now);
+        self.all.retain(|_, name| {
+            name.losers.retain(|_, until| *until > now);
+            !name.losers.is_empty()
+        });
     }
 }
 
@@ -108,7 +112,8 @@ mod tests {
         names.begin_turn(&link, POLLER, start);
         assert!(!names.must_wait(&link, CREATOR, start));
 
-        names.note_race(&link, start);
+        names.note_race(&link, POLLER, start);
+        assert!(names.has_lost(&link, POLLER) && !names.has_lost(&link, CREATOR));
         names.begin_turn(&link, POLLER, start);
         assert!(names.must_wait(&link, CREATOR, start));
         names.begin_turn(&link, POLLER, start + TURN / 2);
@@ -118,7 +123,10 @@ mod tests {
         names.end_turn(&link, later);
         assert!(names.take_passed_turn() && !names.take_passed_turn());
 
+        names.note_race(&link, CREATOR, later);
         names.expire(start + CONTENTION);
-        assert!(!names.contains(&link));
+        assert!(!names.has_lost(&link, POLLER) && names.has_lost(&link, CREATOR));
+        names.expire(later + CONTENTION);
+        assert!(names.all.is_empty());
     }
 }

@@ -13,10 +13,8 @@ fn create_unnamed() -> Change {
     Change::CreateUnnamed { directory: Ino::ROOT, mode, umask: 0, user: User::default() }
 }
 
-#[tokio::test]
-async fn the_second_attempt_of_an_open_wins_its_race() {
-    let server = Server::format(SIZE).await;
-    let (mut opener, mut rival) = (server.mount(1).await, server.mount(2).await);
+/// Returns the open that has lost. Its name is missing again afterwards.
+async fn lose_race(opener: &mut Peer, rival: &mut Peer) -> Change {
     let Change::Create(plain) = create("f") else { panic!("no create") };
     let user = User { uid: 7, gid: 7 };
     let open = Change::Create(Create { user, if_exists: IfExists::Open, ..plain });
@@ -24,6 +22,15 @@ async fn the_second_attempt_of_an_open_wins_its_race() {
     assert_eq!(opener.change(open.clone()).await, Err(Errno::Stale));
 
     rival.change(Change::Unlink(link("f"))).await.unwrap();
+    open
+}
+
+#[tokio::test]
+async fn the_second_attempt_of_an_open_wins_its_race() {
+    let server = Server::format(SIZE).await;
+    let (mut opener, mut rival) = (server.mount(1).await, server.mount(2).await);
+    let open = lose_race(&mut opener, &mut rival).await;
+
     assert_eq!(opener.query(Query::Lookup(link("f"))).await, Err(Errno::NotFound));
     rival.begin(create("f"));
     // Its answer shows that the server has the create.
@@ -31,6 +38,22 @@ async fn the_second_attempt_of_an_open_wins_its_race() {
 
     let (opened, made) = tokio::join!(opener.change(open), rival.answer());
     assert!(opened.is_ok() && made == Err(Errno::Exists), "{opened:?} {made:?}");
+}
+
+#[tokio::test]
+async fn a_lookup_by_a_mount_that_has_lost_no_race_delays_no_create() {
+    let server = Server::format(SIZE).await;
+    let (mut opener, mut rival) = (server.mount(1).await, server.mount(2).await);
+    let open = lose_race(&mut opener, &mut rival).await;
+    assert_eq!(rival.query(Query::Lookup(link("f"))).await, Err(Errno::NotFound));
+
+    // The query would overtake a create that waits for its turn. The rival confirms invalidations.
+    opener.begin(open);
+    let first = tokio::select! {
+        first = opener.query(Query::Attributes(Ino::ROOT)) => first,
+        message = rival.next() => panic!("the rival has asked for nothing: {message:?}"),
+    };
+    assert!(matches!(first, Ok(Value::Inode(ino)) if ino != Ino::ROOT), "{first:?}");
 }
 
 #[tokio::test]
