@@ -38,9 +38,11 @@ const REQUIRED: u64 = (ASYNC_READ | ASYNC_DIO | BIG_WRITES | MAX_PAGES)
     | (AUTO_INVAL_DATA | CACHE_SYMLINKS | DO_READDIRPLUS | PARALLEL_DIROPS)
     | (EXPORT_SUPPORT | INIT_EXT);
 
-/// Most calls under way that no process waits for, such as read-ahead.
-const BACKGROUND_MAX: u16 = 64;
-/// With so many of them the kernel stops reading ahead.
+/// Most background calls under way. Nearly all reads through the page cache count, so a hot read
+/// waits if cold ones take all places. With more, reads of 128 KiB would fill the client's window
+/// of 16 MiB, and then every call waits.
+const BACKGROUND_MAX: u16 = 120;
+/// With so many of them the kernel reads ahead only for a process that waits.
 const CONGESTED: u16 = 48;
 const TIME_STEP_NANOSECONDS: u32 = 1;
 

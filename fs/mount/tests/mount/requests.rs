@@ -201,7 +201,7 @@ fn init_takes_only_its_own_features_and_refuses_an_old_kernel() -> anyhow::Resul
     {
         let init = Init::decode(&request(26, &format!("4:7 {offered}")))?;
         let reply = format!(
-            "4:50 4:0 8:2 4:7 4:25 4:20000 4:70d4b473 2:40 2:30 4:100000 4:1 \
+            "4:50 4:0 8:2 4:7 4:25 4:20000 4:70d4b473 2:78 2:30 4:100000 4:1 \
              2:100 2:0 4:{taken} 28:0"
         );
         assert_eq!(init.encode(&mut [0xff; 4096], 4096), bytes(&reply));

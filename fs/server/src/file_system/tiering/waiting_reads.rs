@@ -1,6 +1,6 @@
 //! Limits the reads of one mount that wait for a stalled store, so that its other calls go on.
 //!
-//! The kernel has 64 places for the reads of a mount, and stops reading ahead when 48 are taken.
+//! The kernel has at least 64 places for a mount's reads, and stops reading ahead at 48 of them.
 //! If a read ahead fails, the kernel asks once more for the page that a program needs. That retry
 //! takes no such place, so it may wait, and the program sees no error.
 
