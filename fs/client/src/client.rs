@@ -74,6 +74,10 @@ impl<K: Kernel> Client<K> {
             is_space_low: true,
         };
 
+        if let Some(origin) = client.state.registration().origin {
+            client.kernel.set_origin(origin);
+        }
+
         // Before any slot is freed, or the call would run twice.
         let last = client.kernel.unacknowledged();
         if client.state.slots.any(|slot| Some(slot.request.value.caller.id) == last) {
@@ -293,6 +297,7 @@ impl<K: Kernel> Client<K> {
     fn welcome(&mut self, origin: Origin, durable: ChangeNumber, now: Moment) {
         let Phase::Greeting(address) = self.phase else { return };
         self.phase = Phase::Welcomed;
+        self.kernel.set_origin(origin);
         self.state.update_registration(|known| {
             (known.is_welcomed, known.origin) = (true, Some(origin));
             known.address = address.to_string();

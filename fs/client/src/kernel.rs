@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use spline_files::{
-    Attributes, Change, Create, Errno, Ino, Link, Lock, LockOwner, Query, Usage, Write, coded,
+    Attributes, Change, Create, Errno, Ino, Link, Lock, LockOwner, Origin, Query, Usage, Write,
+    coded,
 };
 use std::io;
 use std::task::{Context, Poll};
@@ -161,6 +162,9 @@ pub trait Kernel {
 
     /// The last call is answered, or safe in a slot.
     fn acknowledge(&mut self);
+
+    /// Comes before the first reply with an inode. A mount keeps its origin for life.
+    fn set_origin(&mut self, _origin: Origin) {}
 
     /// Answers a call. Does nothing if it was answered before.
     fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>);

@@ -3,10 +3,12 @@
 //! Called by mounts and by the command line. Generated types stop here. Must never know what is
 //! said to that server.
 
+use spline_files::Origin;
 use spline_rpc::cluster_id::ClusterId;
 use spline_rpc::fault::cause_of;
 use spline_rpc::mds as pb;
 use spline_rpc::metadata_leader::{Answer, Call, Failure, Leader, Repeat};
+use spline_wire::frame::crc32c;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +28,17 @@ pub struct Target {
     pub volume: u64,
     /// The era of the snapshot.
     pub snapshot: Option<u64>,
+}
+
+impl Target {
+    /// The generation in its file handles, never 0. A file system that has gone back in time gives
+    /// inode numbers to other files, and has another origin. NFS clients keep handles across
+    /// upgrades, so this function must stay.
+    pub fn handle_generation(&self, origin: Origin) -> u32 {
+        let numbers = [origin.volume, origin.generation, self.snapshot.unwrap_or(0)];
+        let numbers = numbers.map(u64::to_le_bytes);
+        crc32c(&[self.cluster.as_bytes(), numbers.as_flattened()].concat()).max(1)
+    }
 }
 
 /// A mount that has no server, for the cluster's status.
@@ -96,6 +109,7 @@ impl From<Failure> for LocateError {
 pub struct Locator {
     leader: Arc<Leader>,
     target: Target,
+    allows_handle_generations: bool,
 }
 
 impl Locator {
@@ -109,12 +123,21 @@ impl Locator {
 
         let cluster = answer.cluster.map(|id| id.to_string()).unwrap_or_default();
         let (volume, era) = (answer.message.volume_id, answer.message.snapshot_era);
-        Ok(Self::new(mds, Target { cluster, volume, snapshot: (era > 0).then_some(era) }))
+        let target = Target { cluster, volume, snapshot: (era > 0).then_some(era) };
+        let allows_handle_generations = answer.message.handle_generations;
+        Ok(Self { allows_handle_generations, ..Self::new(mds, target) })
     }
 
     /// For a file system that was found before. Makes no call.
     pub fn new(mds: Vec<String>, target: Target) -> Self {
-        Self { leader: Arc::new(Leader::new(mds, CALL_LIMIT)), target }
+        let leader = Arc::new(Leader::new(mds, CALL_LIMIT));
+        Self { leader, target, allows_handle_generations: false }
+    }
+
+    /// Whether [`Self::find`] has met a level at which a new mount may use
+    /// [`Target::handle_generation`].
+    pub fn allows_handle_generations(&self) -> bool {
+        self.allows_handle_generations
     }
 
     /// The file system.

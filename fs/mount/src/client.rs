@@ -48,12 +48,14 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
     watch_for_end(Arc::clone(&descriptor), event_sender.clone())?;
     let starter = Starter::new(mount.clone(), Role::Holder, descriptors);
     let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter).boxed());
-    let device =
-        Device::new(descriptor, Root(Ino(mount.root)), inbox, outbox, events, invalidations);
 
-    let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
     let Mount { volume, snapshot, .. } = *mount;
     let target = Target { cluster: mount.cluster.clone(), volume, snapshot };
+    let generation_of = descriptors.memfd.has_handle_generation()?.then(|| target.clone());
+    let root = Root(Ino(mount.root));
+    let device = Device::new(descriptor, root, generation_of, inbox, outbox, events, invalidations);
+
+    let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
     let locator = Locator::new(mds.clone(), target.clone());
     cluster::follow_policy(&locator);
 

@@ -231,8 +231,7 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         }
         _ => options.mds.clone(),
     };
-    let Subtree { target: Target { cluster, volume, snapshot }, root } = match given(name, options)?
-    {
+    let Subtree { target, root, has_handle_generation } = match given(name, options)? {
         Some(found) => found,
         None => {
             let servers = cluster::prepare(&mds, &trust_dir)?;
@@ -244,6 +243,7 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         }
     };
 
+    let Target { cluster, volume, snapshot } = target;
     Ok(Mount {
         name: name.to_owned(),
         dir,
@@ -260,6 +260,7 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         log,
         pair_dir: options.pair_dir.clone(),
         program,
+        has_handle_generation,
     })
 }
 
@@ -274,13 +275,14 @@ fn given(name: &str, options: &Options) -> anyhow::Result<Option<Subtree>> {
         options.path == DirectoryPath::default() && !name.contains('@'),
         "with volume_id=, only a whole file system can be mounted: leave out path= and the snapshot"
     );
-    Ok(Some(Subtree { target: Target { cluster, volume, snapshot: None }, root: Ino::ROOT }))
+    let target = Target { cluster, volume, snapshot: None };
+    Ok(Some(Subtree { target, root: Ino::ROOT, has_handle_generation: false }))
 }
 
 /// Makes a new mount work.
 fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
-    let memfd =
-        Memfd::create(answer_init(mount, &device)?.flags).context("can not create a memfd")?;
+    let memfd = Memfd::create(answer_init(mount, &device)?.flags, mount.has_handle_generation)
+        .context("can not create a memfd")?;
     let descriptors = Descriptors { device, memfd };
     Mounted::at(&mount.dir)?.inspect(Mounted::raise_read_ahead);
 

@@ -5,8 +5,8 @@ use crate::memfd::Inbox;
 use crate::polling::Polling;
 use crate::sys;
 use rustix::io::{Errno as SystemError, write};
-use spline_fileclient::{Caller, Event, Invalidation, Kernel, Reply};
-use spline_files::{Errno, Ino, Time};
+use spline_fileclient::{Caller, Event, Invalidation, Kernel, Reply, Target};
+use spline_files::{Errno, Ino, Origin, Time};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
@@ -19,6 +19,9 @@ use tokio::sync::mpsc::{Sender, UnboundedReceiver};
 pub(crate) struct Device {
     descriptor: Arc<AsyncFd<OwnedFd>>,
     root: Root,
+    /// `None` if the generation of file handles stays 0.
+    generation_of: Option<Target>,
+    generation: u32,
     inbox: Inbox,
     outbox: &'static mut [u8],
     /// All but calls.
@@ -34,6 +37,7 @@ impl Device {
     pub(crate) fn new(
         descriptor: Arc<AsyncFd<OwnedFd>>,
         root: Root,
+        generation_of: Option<Target>,
         mut inbox: Inbox,
         outbox: &'static mut [u8],
         events: UnboundedReceiver<Event>,
@@ -52,6 +56,8 @@ impl Device {
         Self {
             descriptor,
             root,
+            generation_of,
+            generation: 0,
             inbox,
             outbox,
             events,
@@ -117,10 +123,14 @@ impl Kernel for Device {
         self.inbox.clear();
     }
 
+    fn set_origin(&mut self, origin: Origin) {
+        self.generation = self.generation_of.as_ref().map_or(0, |it| it.handle_generation(origin));
+    }
+
     fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
         let reply = reply.and_then(|reply| self.root.reply_for_kernel(caller, reply));
         tracing::trace!(caller.id, error = ?reply.as_ref().err(), "reply");
-        send(&self.descriptor, fuse::encode_reply(self.outbox, caller, &reply));
+        send(&self.descriptor, fuse::encode_reply(self.outbox, caller, self.generation, &reply));
         self.polling.note_reply(Instant::now());
     }
 

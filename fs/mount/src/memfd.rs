@@ -1,7 +1,8 @@
 //! The memory of a mount that outlives its client: a header, the inbox, the outbox, and the
 //! client's [`Memory`]. Must not know what the client keeps there.
 //!
-//! The header is: version u64 | the flags of `INIT` u64 | has ended u64, little-endian.
+//! The header is: version u64 | the flags of `INIT` u64 | has ended u64 | its file handles have a
+//! generation u64, little-endian.
 #![allow(unsafe_code)]
 
 use crate::fuse::MESSAGE_BYTES_MAX;
@@ -19,12 +20,13 @@ use std::{io, ptr, slice};
 
 /// The version of the layout, and of the arguments and messages between holder and client.
 ///
-/// 1. The first, of level 6.
+/// 1. The first, of level 6. The last word of the header is 0 in mounts from below level 7.
 const VERSION: u64 = 1;
 
 const VERSION_AT: u64 = 0;
 const FLAGS_AT: u64 = 8;
 const HAS_ENDED_AT: u64 = 16;
+const HAS_HANDLE_GENERATION_AT: u64 = 24;
 const INBOX_AT: usize = 4096;
 const OUTBOX_AT: usize = INBOX_AT + MESSAGE_BYTES_MAX;
 const MEMORY_AT: usize = OUTBOX_AT + MESSAGE_BYTES_MAX;
@@ -50,11 +52,12 @@ impl Memfd {
     ///
     /// # Errors
     /// Those of the system.
-    pub fn create(init_flags: u64) -> io::Result<Self> {
+    pub fn create(init_flags: u64, has_handle_generation: bool) -> io::Result<Self> {
         let file = File::from(memfd_create("spline-mount", MemfdFlags::CLOEXEC)?);
         file.set_len(BYTES as u64)?;
         file.write_all_at(&VERSION.to_le_bytes(), VERSION_AT)?;
         file.write_all_at(&init_flags.to_le_bytes(), FLAGS_AT)?;
+        file.write_all_at(&[has_handle_generation.into()], HAS_HANDLE_GENERATION_AT)?;
         Ok(Self { file, is_mapped: false.into() })
     }
 
@@ -72,6 +75,11 @@ impl Memfd {
              and mount again: version={version} known={VERSION} bytes={bytes}"
         );
         Ok(memfd)
+    }
+
+    /// Never changes: the kernel fails an inode whose generation does.
+    pub(crate) fn has_handle_generation(&self) -> io::Result<bool> {
+        Ok(self.number(HAS_HANDLE_GENERATION_AT)? != 0)
     }
 
     /// Whether the mount needs no further client.

@@ -105,6 +105,10 @@ pub struct Mount {
     /// Where an upgrade puts the new build.
     #[arg(skip = std::env::args_os().next().unwrap_or_default())]
     pub(crate) program: PathBuf,
+    /// Only the mount command knows this. Clients find it in the memfd, because an older holder
+    /// would not pass a flag on.
+    #[arg(skip)]
+    pub(crate) has_handle_generation: bool,
 }
 
 impl Mount {

@@ -44,6 +44,9 @@ impl Level {
     pub const QUOTA_COUNTING: Self = Self::SPACE;
     /// A file may be created without a name.
     pub const UNNAMED_FILES: Self = Self::SPACE;
+    /// The file handles of a new mount have a generation. An older client would report 0 instead,
+    /// and the kernel would then fail the mount's open files.
+    pub const HANDLE_GENERATIONS: Self = Self::SPACE;
     /// The answer to a mount's change may overtake that to an earlier one.
     pub const OVERTAKING: Self = Self::SPACE;
     /// A store in a directory may get a new path.

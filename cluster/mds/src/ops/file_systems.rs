@@ -145,6 +145,7 @@ pub(crate) struct Location {
     pub volume: VolumeId,
     pub snapshot: Option<Era>,
     pub name: String,
+    pub level: Level,
 }
 
 /// Brings the placements up to date, and returns them.
@@ -248,7 +249,8 @@ pub(crate) async fn locate(
             placements.note_waiting(volume.id, mount);
         }
         let server = placements.server_of(volume)?;
-        Ok(Location { server, volume: volume.id, snapshot: None, name: volume.name.to_string() })
+        let name = volume.name.to_string();
+        Ok(Location { server, volume: volume.id, snapshot: None, name, level: state.level() })
     };
     context.meta_log.read(locate).await?
 }
@@ -272,7 +274,8 @@ pub(crate) async fn locate_snapshot(
         let turn = id.volume.get().wrapping_add(id.era.get()).wrapping_add(attempt.into());
         let has_tier = state.owner(id.volume).is_some_and(|it| it.tier_at(id.era).is_some());
         let server = decide(context, state, None).any_server(turn, &name, has_tier)?;
-        Ok(Location { server, volume: id.volume, snapshot: Some(id.era), name })
+        let level = state.level();
+        Ok(Location { server, volume: id.volume, snapshot: Some(id.era), name, level })
     };
     context.meta_log.read(locate).await?
 }

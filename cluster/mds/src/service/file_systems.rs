@@ -287,6 +287,7 @@ fn location(found: file_systems::Location) -> pb::LocateFileSystemReply {
         volume_id: found.volume.get(),
         name: found.name,
         snapshot_era: found.snapshot.map_or(0, Era::get),
+        handle_generations: found.level >= Level::HANDLE_GENERATIONS,
     }
 }
 

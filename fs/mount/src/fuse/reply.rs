@@ -23,10 +23,11 @@ const NO_PAGES: u64 = u64::MAX;
 /// Turns the id of a call into that of its interrupt.
 const INTERRUPT_BIT: u64 = 1;
 
-/// The reply to a call.
+/// The reply to a call. The kernel puts the `generation` into the file handles of its inodes.
 pub fn encode_reply<'a>(
     buffer: &'a mut [u8],
     caller: Caller,
+    generation: u32,
     reply: &Result<Reply, Errno>,
 ) -> &'a [u8] {
     let is_xattr = matches!(caller.opcode, GETXATTR | LISTXATTR);
@@ -38,7 +39,9 @@ pub fn encode_reply<'a>(
             Errno::Range
         }
         Ok(Reply::Bytes(bytes)) if HEADER_BYTES + bytes.len() > buffer.len() => Errno::Io,
-        Ok(reply) => return message(buffer, caller.id, 0, |out| put_reply(out, caller, reply)),
+        Ok(reply) => {
+            return message(buffer, caller.id, 0, |out| put_reply(out, caller, generation, reply));
+        }
         Err(errno) => *errno,
     };
     encode_refusal(buffer, caller.id, errno.number())
@@ -112,7 +115,7 @@ fn put_u64s<const N: usize>(out: &mut &mut [u8], numbers: [u64; N]) {
     out.put_slice(numbers.map(u64::to_ne_bytes).as_flattened());
 }
 
-fn put_reply(out: &mut &mut [u8], caller: Caller, reply: &Reply) {
+fn put_reply(out: &mut &mut [u8], caller: Caller, generation: u32, reply: &Reply) {
     match reply {
         Reply::Done if caller.opcode == GETLK => {
             put_u64s(out, [0, 0]);
@@ -120,14 +123,14 @@ fn put_reply(out: &mut &mut [u8], caller: Caller, reply: &Reply) {
         }
         Reply::Done => {}
         Reply::Found(found) => {
-            put_entry(out, found);
+            put_entry(out, found, generation);
             if matches!(caller.opcode, CREATE | TMPFILE) {
                 put_handle(out, caller, false);
             }
         }
         // Node 0 stands for a missing name.
         &Reply::Missing(timeout) => {
-            put_entry(out, &Dentry { attributes: Attributes::default(), timeout });
+            put_entry(out, &Dentry { attributes: Attributes::default(), timeout }, 0);
         }
         Reply::Attributes { attributes, timeout } => {
             out.put_u64_ne(timeout.as_secs());
@@ -137,7 +140,7 @@ fn put_reply(out: &mut &mut [u8], caller: Caller, reply: &Reply) {
         Reply::Opened { keeps_pages } => put_handle(out, caller, *keeps_pages),
         Reply::Written(length) => put_u32s(out, [*length, 0]),
         Reply::Bytes(bytes) => out.put_slice(bytes),
-        Reply::Entries(entries) => put_listing(out, entries, caller.argument as usize),
+        Reply::Entries(entries) => put_listing(out, entries, generation, caller.argument as usize),
         Reply::Lock(lock) => {
             put_u64s(out, [lock.first, lock.last]);
             put_u32s(out, [lock_number(lock.lock_type), lock.pid]);
@@ -147,9 +150,11 @@ fn put_reply(out: &mut &mut [u8], caller: Caller, reply: &Reply) {
     }
 }
 
-/// `fuse_entry_out`, with zeros for the generation and the timeout of the attributes.
-fn put_entry(out: &mut &mut [u8], Dentry { attributes, timeout }: &Dentry) {
-    put_u64s(out, [attributes.ino.0, 0, timeout.as_secs(), 0]);
+/// `fuse_entry_out`, with zeros for the timeout of the attributes.
+fn put_entry(out: &mut &mut [u8], Dentry { attributes, timeout }: &Dentry, generation: u32) {
+    // The kernel makes the root's inode itself, with generation 0.
+    let generation = if attributes.ino == Ino::ROOT { 0 } else { u64::from(generation) };
+    put_u64s(out, [attributes.ino.0, generation, timeout.as_secs(), 0]);
     put_u32s(out, [timeout.subsec_nanos(), 0]);
     put_attributes(out, attributes);
 }
@@ -180,14 +185,14 @@ fn put_handle(out: &mut &mut [u8], caller: Caller, keeps_pages: bool) {
 }
 
 /// The kernel asks again for the names that do not fit.
-fn put_listing(out: &mut &mut [u8], entries: &[Listed], room: usize) {
+fn put_listing(out: &mut &mut [u8], entries: &[Listed], generation: u32, room: usize) {
     let mut room = room.min(out.len());
     for Listed { position, name, found } in entries {
         let Some(rest) = room.checked_sub(listed_bytes(name)) else { break };
         room = rest;
 
         let file_type = found.attributes.mode.0 >> Mode::PERMISSIONS.count_ones();
-        put_entry(out, found);
+        put_entry(out, found, generation);
         put_u64s(out, [found.attributes.ino.0, *position]);
         put_u32s(out, [name.len() as u32, file_type]);
         out.put_slice(name);

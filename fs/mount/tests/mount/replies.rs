@@ -1,7 +1,7 @@
 //! What the kernel is told.
 
 use crate::{bytes, link};
-use spline_fileclient::{Caller, Dentry, Invalidation, Listed, Reply};
+use spline_fileclient::{Caller, Dentry, Invalidation, Listed, Reply, Target};
 use spline_files::*;
 use spline_mount::fuse::{self, HEADERS_BYTES_MAX, Root};
 use std::time::Duration;
@@ -23,11 +23,12 @@ const FILE: Attributes = Attributes {
 };
 const FOUND: Dentry = Dentry { attributes: FILE, timeout: TIMEOUT };
 const ATTR: &str = "8:5 8:3 8:10 8:a 8:b 8:c 4:d 4:e 4:f 4:81a4 4:1 4:6 4:7 4:8 4:100000 4:0";
-const ENTRY: &str = "8:5 8:0 8:4 8:0 4:9 4:0";
+const ENTRY: &str = "8:5 8:77 8:4 8:0 4:9 4:0";
+const GENERATION: u32 = 0x77;
 
 fn encode(opcode: u32, argument: u32, reply: Result<Reply, Errno>) -> Vec<u8> {
     let caller = Caller { id: 2, opcode, argument };
-    fuse::encode_reply(&mut [0xff; HEADERS_BYTES_MAX], caller, &reply).to_vec()
+    fuse::encode_reply(&mut [0xff; HEADERS_BYTES_MAX], caller, GENERATION, &reply).to_vec()
 }
 
 #[track_caller]
@@ -42,6 +43,15 @@ fn only_a_reply_with_attributes_alone_lets_them_be_cached() {
     check(1, 0, Reply::Missing(TIMEOUT), "8:0 8:0 8:4 8:0 4:9 4:0 80:0 4:1000 4:0");
     let attributes = Reply::Attributes { attributes: FILE, timeout: TIMEOUT };
     check(3, 0, attributes, &format!("8:4 4:9 4:0 {ATTR}"));
+}
+
+#[test]
+fn generations_are_golden_and_the_root_has_none() {
+    let target = Target { cluster: "c".into(), volume: 1, snapshot: Some(3) };
+    assert_eq!(target.handle_generation(Origin { volume: 1, generation: 2 }), 0x97b2_de83);
+
+    let root = Dentry { attributes: Attributes { ino: Ino::ROOT, ..FILE }, ..FOUND };
+    assert_eq!(encode(1, 0, Ok(Reply::Found(root)))[16..32], bytes("8:1 8:0"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ import ctypes
 import errno
 import mmap
 import os
+import pickle
 import struct
 import subprocess
 import sys
@@ -84,6 +85,30 @@ def deleted_is_stale(mount, other):
     handle = handle_of(f"{mount}/deleted")
     os.remove(f"{other}/deleted")
     write(f"{other}/deleted", "new")
+    wait_until_stale(mount, handle)
+
+
+def keep_handle(mount, local):
+    write(f"{mount}/undone", "old")
+    with open(f"{local}/handle", "wb") as file:
+        pickle.dump((handle_of(f"{mount}/undone").raw, os.stat(f"{mount}/undone").st_ino), file)
+
+
+def kept_handle(local):
+    with open(f"{local}/handle", "rb") as file:
+        handle, number = pickle.load(file)
+    return ctypes.create_string_buffer(handle), number
+
+
+def kept_handle_works(mount, local):
+    handle, _ = kept_handle(local)
+    assert os.read(open_dropped(mount, handle), 99) == b"old"
+
+
+def kept_handle_is_stale(mount, local):
+    handle, number = kept_handle(local)
+    write(f"{mount}/another", "new")
+    assert os.stat(f"{mount}/another").st_ino == number
     wait_until_stale(mount, handle)
 
 

@@ -1,7 +1,7 @@
 //! File handles, unnamed files, idmapped mounts, and what a mount's own changes do to its listings
 //! and cached pages.
 
-use crate::fixture::{Directory, Fixture};
+use crate::fixture::{Directory, Fixture, spline};
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
 use rustix::process::Signal;
@@ -25,6 +25,30 @@ fn handles_outlive_the_kernels_inodes() -> Result<()> {
     python("moved_out_is_stale", part.path(), &dir.b)?;
     part.unmount()?;
     fixture.finish()
+}
+
+#[test]
+fn a_handle_outlives_its_mount_and_names_no_other_file_after_a_rollback() -> Result<()> {
+    let fixture = Fixture::start()?;
+    let cluster = &fixture.cluster;
+    spline(cluster, "snapshot create shared@old")?;
+    fixture.a.unmount()?;
+    fixture.b.unmount()?;
+
+    let first = Mount::new(cluster, "shared", "c", &[])?;
+    python("keep_handle", first.path(), cluster.dir())?;
+    first.replace(Client, Signal::KILL)?;
+    python("kept_handle_works", first.path(), cluster.dir())?;
+    first.unmount()?;
+
+    let second = Mount::new(cluster, "shared", "c", &[])?;
+    python("kept_handle_works", second.path(), cluster.dir())?;
+    second.unmount()?;
+
+    spline(cluster, "snapshot rollback shared@old --yes")?;
+    let third = Mount::new(cluster, "shared", "c", &[])?;
+    python("kept_handle_is_stale", third.path(), cluster.dir())?;
+    third.unmount()
 }
 
 #[test]
@@ -69,7 +93,7 @@ fn listing_ends(dir: &Directory) -> Result<()> {
     Ok(())
 }
 
-/// Runs a function of the script for one directory, as two mounts show it.
+/// Runs a function of the script, mostly for one directory as two mounts show it.
 fn python(function: &'static str, own: &Path, other: &Path) -> Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/system/handles.py");
     Tool::new("python3").args([script, function]).args([own, other]).run().context(function)?;
