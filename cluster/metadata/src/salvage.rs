@@ -206,6 +206,8 @@ impl MetaState {
         let Some(mut volume) = self.owner(*id).cloned() else { return };
         let mut all = volume.unaccepted_loss().cloned().unwrap_or_default();
         all.add(loss);
+        // The gaps of a lost flatten stay when that loss is accepted.
+        all.keeps_flatten = loss.keeps_flatten && !volume.has_zero_gaps();
 
         let epoch = volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1);
         let unopened_epoch = if self.is_unopened_since_restore(&volume) { epoch } else { 0 };

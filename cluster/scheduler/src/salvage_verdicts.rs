@@ -7,7 +7,7 @@ use spline_metadata::MetaState;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
 use spline_metadata::record::{Volume, Writer};
 use spline_types::ordered::map_of;
-use spline_types::{CopysetId, Epoch, PoolId, VolumeId};
+use spline_types::{CopysetId, Epoch, Level, PoolId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a session has told of the survivors' logs.
@@ -69,7 +69,23 @@ pub fn judge(
             below.iter().for_each(|below| loss.get_or_insert_default().add(below));
         }
     }
+
+    if state.level() >= Level::SPACE {
+        for volume in state.owners() {
+            if let Some(Some(loss)) = all.get_mut(&volume.id) {
+                loss.keeps_flatten = keeps_flatten(state, volume, plan);
+            }
+        }
+    }
     all
+}
+
+/// Whether each survivor is proven to have every flatten of a volume, even one that is older than
+/// the stamps or that restored metadata has forgotten. An empty copyset has no gaps.
+fn keeps_flatten(state: &MetaState, volume: &Volume, plan: &Plan) -> bool {
+    let flattened = volume.stamps.flattened.max(state.restored_at());
+    let mut hit = state.copysets_with(volume.id).into_iter().filter_map(|id| plan.get(&id));
+    hit.all(|it| matches!(it.restart.start, Start::Empty(_)) || flattened < it.complete_before)
 }
 
 /// The pools with copysets of the plan whose leaders have never told restored metadata what they

@@ -93,6 +93,9 @@ pub struct Loss {
     /// The epoch that it gave a volume which was not opened since a restore; otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unopened_epoch: u64,
+    /// It is proven that neither it nor an earlier loss includes a flatten. Set from level 7 on.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub keeps_flatten: bool,
 }
 
 impl Loss {

@@ -8,7 +8,7 @@ use crate::record::snapshots::{Layer, Lineage, Snapshot, SnapshotId, Source};
 use crate::record::{Segment, Volume};
 use crate::refusal::Refusal;
 use spline_types::limits::{LAYERS_MAX, SEGMENT_BYTES};
-use spline_types::{CopysetId, Era, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Era, Level, SegmentIndex, VolumeId};
 
 /// A layer with the places of its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Volume {
     /// Whether a salvage may have lost its flatten. What neither it nor a layer has is zeros then,
     /// also in its snapshots.
     pub fn has_zero_gaps(&self) -> bool {
-        self.loss.is_some() && self.lineage.source.is_some()
+        self.loss.as_ref().is_some_and(|loss| !loss.keeps_flatten) && self.lineage.source.is_some()
     }
 }
 
@@ -124,7 +124,8 @@ impl MetaState {
             self.put_segment(id, index, segment.clone());
         }
         if let Some(loss) = self.owner(clone.layer.id.volume).and_then(Volume::unaccepted_loss) {
-            let loss = Box::new(Loss { era: Era::FIRST, unopened_epoch: 0, ..loss.clone() });
+            let (era, keeps_flatten) = (Era::FIRST, self.level() >= Level::SPACE);
+            let loss = Box::new(Loss { era, unopened_epoch: 0, keeps_flatten, ..loss.clone() });
             self.change_volume(id, |volume| volume.loss = Some(loss));
         }
         self.inherit_limits(clone.layer.id.volume, id);

@@ -3,10 +3,12 @@
 mod random;
 
 use super::*;
+use crate::command::salvage::{SalvageCommand, VolumeLoss};
 use crate::command::snapshots::{Cut, Done, NewClone, NewVolume, Part, SnapshotDisposal, Stripe};
 use crate::command::{Command, Members};
 use crate::moves::lab::open_session;
 use crate::record::Gateway;
+use crate::record::salvage::Loss;
 use crate::record::snapshots::{Order, Source};
 use crate::refusal::RefusalKind as Kind;
 use SnapshotCommand::{
@@ -177,6 +179,30 @@ fn a_flattened_clone_gets_its_layer_back_for_as_long_as_that_lives() {
     assert!(lab.delete(flat) && lab.delete(parent));
     lab.state.restore_layer(late);
     assert_eq!(lab.state.owner(late).unwrap().lineage.layer, None);
+}
+
+#[test]
+fn only_a_clone_that_may_have_lost_its_own_flatten_has_zero_gaps() {
+    let mut lab = Lab::new();
+    let image = lab.written("image");
+    let parent = lab.cut(image, "s").unwrap();
+    let clone = lab.clone_of(parent, "clone").unwrap();
+    lab.state.apply(&Command::RaiseLevel { level: Level::SPACE, force: true }).unwrap();
+    let lose = |lab: &mut Lab, volume, keeps_flatten| {
+        let loss = VolumeLoss { volume, loss: Loss { keeps_flatten, ..Loss::default() } };
+        lab.state.salvage(&SalvageCommand::RecordLosses(vec![loss])).unwrap();
+    };
+
+    for (keeps_flatten, has_zero_gaps) in [(true, false), (false, true), (true, true)] {
+        lose(&mut lab, clone, keeps_flatten);
+        lab.state.salvage(&SalvageCommand::AcceptLoss(clone)).unwrap();
+        assert_eq!(lab.state.owner(clone).unwrap().has_zero_gaps(), has_zero_gaps);
+    }
+
+    lose(&mut lab, image, false);
+    let late = lab.clone_of(parent, "late").unwrap();
+    let late = lab.state.owner(late).unwrap();
+    assert!(late.loss.is_some() && !late.has_zero_gaps());
 }
 
 #[test]

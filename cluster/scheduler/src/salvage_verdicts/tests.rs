@@ -192,6 +192,23 @@ fn a_closed_volume_is_intact_once_the_survivor_had_the_log_of_a_majority() {
 }
 
 #[test]
+fn a_loss_keeps_a_flatten_only_by_proof_and_from_level_7_on() {
+    for (is_raised, other, is_kept) in [(true, 9, true), (true, 10, false), (false, 9, false)] {
+        let mut lab = Lab::new();
+        lab.close();
+        if is_raised {
+            lab.apply(Command::RaiseLevel { level: Level::SPACE, force: true });
+        }
+        lab.report(1, 9);
+        lab.report(2, other);
+        lab.tick();
+
+        let loss = lab.loss(Some(Evidence { missing: vec![MISSING], ..with_older() }));
+        assert_eq!(loss.expect("a loss").keeps_flatten, is_kept, "{is_raised} other={other}");
+    }
+}
+
+#[test]
 fn a_report_from_before_the_close_proves_nothing() {
     let mut lab = Lab::new();
     lab.report(2, 9);
