@@ -17,7 +17,7 @@ pub(crate) enum Writes {
     Unknown,
     /// Writes that need new space fail; others are executed.
     Refused,
-    /// Reads and writes wait.
+    /// Writes wait, and perhaps reads.
     Wait,
 }
 

@@ -43,6 +43,8 @@ const FOREIGN_CALLER_FOR: Duration = Duration::from_secs(30);
 const WAITING_FOR: Duration = Duration::from_secs(5);
 /// Most waiting or unknown chunkservers that are remembered, because the status names each.
 const WAITING_MAX: usize = 8;
+/// How long chunkservers let guests wait for a full disk that gives up stale data.
+const STALE_DATA_WAIT: Duration = Duration::from_secs(60);
 
 /// Whether and since when a chunkserver is up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +92,8 @@ pub struct Topology {
     resigned: HashMap<CopysetId, Instant>,
     usage: usage::Usage,
     copies: HashMap<CopysetId, replicas::Copies>,
+    /// The disks that are about to give up stale data, and when each was first full with it.
+    freeing: BTreeMap<ChunkserverId, Option<Instant>>,
     /// Changes for which the schedulers find no place.
     obstacles: Vec<String>,
     /// Chunkservers that others can not reach: which ones report that, and when this server first
@@ -125,6 +129,7 @@ impl Topology {
             resigned: HashMap::new(),
             usage: usage::Usage::default(),
             copies: HashMap::new(),
+            freeing: BTreeMap::new(),
             obstacles: Vec::new(),
             missed: BTreeMap::new(),
             held: HashMap::new(),
@@ -400,6 +405,26 @@ impl Topology {
     /// Whether a disk is up, and so full that its copysets refuse guests new space.
     pub fn refuses_guests(&self, id: ChunkserverId, now: Instant) -> bool {
         self.is_full(id) && self.is_up(id, now)
+    }
+
+    /// Notes after its report whether a disk is about to give up stale data, and then has room.
+    pub fn note_freeing(&mut self, id: ChunkserverId, is_freeing: bool, now: Instant) {
+        let before = self.freeing.remove(&id).flatten();
+        if is_freeing {
+            let full_since = before.or(self.is_full(id).then_some(now));
+            self.freeing.insert(id, full_since);
+        }
+    }
+
+    /// The disks that are up, and about to give up stale data.
+    pub fn freeing(&self, now: Instant) -> Vec<ChunkserverId> {
+        self.freeing.keys().copied().filter(|id| self.is_up(*id, now)).collect()
+    }
+
+    /// Whether guests wait for a full disk to give up stale data, and so get no error yet.
+    pub fn delays_guests(&self, id: ChunkserverId, now: Instant) -> bool {
+        let full_since = self.freeing.get(&id).copied().flatten();
+        full_since.is_some_and(|since| now < since + STALE_DATA_WAIT)
     }
 
     /// Whether a disk is up, and so full that work in the background must pause.

@@ -47,7 +47,7 @@ use spline_scheduler::salvage_verdicts::Answers;
 use spline_scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use spline_types::lock::Mutex;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, VolumeId, VolumeName};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -84,8 +84,6 @@ pub(crate) struct Cluster {
     plans: Arc<scheduler_tick::Plans>,
     watch: Arc<Mutex<status::Watch>>,
     scrubs: Arc<Mutex<Scrubs>>,
-    /// The disks that were about to give up stale data at their last heartbeat.
-    freeing: Arc<Mutex<BTreeSet<ChunkserverId>>>,
     /// Held during a salvage.
     salvaging: Arc<tokio::sync::Mutex<()>>,
     evidence: Arc<Mutex<SoftEvidence>>,
@@ -104,8 +102,8 @@ struct SoftEvidence {
 impl Cluster {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        let (forming, plans, watch, scrubs, freeing, salvaging, evidence) = Default::default();
-        Self { context, forming, plans, watch, scrubs, freeing, salvaging, evidence }
+        let (forming, plans, watch, scrubs, salvaging, evidence) = Default::default();
+        Self { context, forming, plans, watch, scrubs, salvaging, evidence }
     }
 
     /// Registers a store and returns its id. The same store always gets the same id. The caller
@@ -475,7 +473,7 @@ impl Cluster {
 
         let now = Instant::now();
         let orders = self.context.meta_log.peek(|state| {
-            let topology = self.context.topology();
+            let mut topology = self.context.topology();
             let transfers = self.transfers_in_flight();
             let mut orders = heartbeat_reply::orders(
                 state,
@@ -489,12 +487,9 @@ impl Cluster {
             // No guest is refused for the hidden snapshots of a mirror, which are being given up.
             orders.full_tenants.retain(|id| !self.context.mirrors().is_freeing(state, *id, now));
 
-            let mut freeing = self.freeing.lock();
-            freeing.retain(|id| *id != from.id && topology.is_up(*id, now));
-            if heartbeat_reply::is_freeing(state, &topology, from.id, &orders, now) {
-                freeing.insert(from.id);
-            }
-            Orders { freeing: freeing.iter().copied().collect(), ..orders }
+            let is_freeing = heartbeat_reply::is_freeing(state, &topology, from.id, &orders, now);
+            topology.note_freeing(from.id, is_freeing, now);
+            Orders { freeing: topology.freeing(now), ..orders }
         });
 
         let metrics = &self.context.metrics.heartbeats;

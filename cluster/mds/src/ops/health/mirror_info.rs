@@ -1,4 +1,4 @@
-//! How a mirror is, for the list, the warnings and the metrics. Has no side effects.
+//! How a mirror is, for the list, the warnings and the metrics. Changes only the registry.
 
 use crate::ops::soft_state::mirror_registry::{MirrorRegistry, SideReport};
 use spline_metadata::MetaState;
@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 /// A point is late when it is older than so many intervals, and than [`LATE_MIN`].
 const LATE_INTERVALS: u32 = 3;
 const LATE_MIN: Duration = Duration::from_secs(60);
+/// A switchover is stuck if it has a problem so long after its first. Earlier ones may pass.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// A mirror with what is shown of it.
 pub(crate) struct MirrorInfo {
@@ -65,8 +67,17 @@ impl MirrorInfo {
             .or_else(|| silence.then(|| format!("site {site} does not answer")))
             .or_else(|| info.of_point(registry.has_led_for(LATE_MIN, now)));
 
-        if let Some((problem, way_back)) = info.problem.as_ref().zip(info.way_back()) {
-            info.problem = Some(format!("{problem}; {way_back}"));
+        let first_problem = &mut registry.of(mirror.id).first_problem;
+        match (info.way_back(), &info.problem) {
+            (None, _) => *first_problem = None,
+            (Some(way_back), Some(problem)) => {
+                let since = *first_problem.get_or_insert(now);
+                if now >= since + STUCK_AFTER {
+                    info.problem = Some(format!("{problem}; {way_back}"));
+                }
+            }
+            // Each new attempt may clear the problem for a moment.
+            (Some(_), None) => {}
         }
         info
     }
@@ -195,8 +206,34 @@ fn state_of(state: &MetaState, mirror: &Mirror) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_metadata::record::mirrors::{Content, MirrorId, Point, PointId, ShortName};
+    use spline_metadata::record::mirrors::{Content, MirrorId, Point, PointId, ShortName, Side};
     use std::num::NonZeroU64;
+
+    #[test]
+    fn both_sides_name_the_way_back_only_from_a_switchover_that_is_stuck() {
+        for (own, other, standby, old) in [
+            (Role::Standby, Role::Demoting, "pause m at this site", "--force at site b"),
+            (Role::Demoting, Role::Standby, "pause m at site b", "--force at this site"),
+        ] {
+            let [name, site] = ["m", "b"].map(|it| it.parse::<ShortName>().expect("a name"));
+            let mirror = Mirror::new(MirrorId(1), name, site, own, 0);
+            let (state, start) = (MetaState::default(), Instant::now());
+            let mut registry = MirrorRegistry::new(start);
+            let mut problem_at = |role, after: Duration| {
+                let (side, now) = (Some(Side { role, ..state.side_of(&mirror) }), start + after);
+                let peer = SideReport { side, problem: "no room".into(), ..SideReport::default() };
+                registry.of(mirror.id).peer = Some((peer, now));
+                MirrorInfo::of(&state, &mut registry, &mirror, now, 0).problem.expect("a problem")
+            };
+
+            assert!(!problem_at(other, Duration::ZERO).contains("go back"));
+            let stuck = problem_at(other, STUCK_AFTER);
+            assert!(stuck.contains(standby) && stuck.contains(old), "{stuck}");
+
+            problem_at(Role::Primary, STUCK_AFTER);
+            assert!(!problem_at(other, STUCK_AFTER).contains("go back"), "the next switchover");
+        }
+    }
 
     #[test]
     fn a_point_that_an_earlier_leader_has_cut_never_looks_fresh() {

@@ -29,12 +29,17 @@ pub(super) fn warn_of_full(condition: &mut Condition, scene: &Scene, survey: &Su
     }
 
     if let Some(advice) = advice(scene, &full) {
+        let (writes, effect) =
+            match full.iter().all(|id| scene.topology.delays_guests(*id, scene.now)) {
+                true => (Writes::Wait, "wait up to a minute for old data to be deleted"),
+                false => (Writes::Refused, "are refused"),
+            };
         let text = format!(
-            "writes that need new space are refused in {count} of {} copysets, {} full: {advice}",
+            "writes that need new space {effect} in {count} of {} copysets, {} full: {advice}",
             survey.copysets.len(),
             are(&full)
         );
-        condition.warn(Writes::Refused, Kind::Full, text);
+        condition.warn(writes, Kind::Full, text);
     }
 }
 

@@ -100,6 +100,8 @@ pub(crate) struct Observed {
     pub asked: Option<Instant>,
     /// Why this side has last refused one, and when.
     pub obstacle: Option<(String, Instant)>,
+    /// When the running switchover first had a problem.
+    pub first_problem: Option<Instant>,
     /// When the last cut was attempted.
     pub attempted: Option<Instant>,
     /// The last cut.

@@ -102,6 +102,24 @@ fn guests_wait_only_for_a_disk_that_has_room_without_its_stale_data() {
 }
 
 #[test]
+fn writes_are_not_called_refused_while_they_wait_for_stale_data() {
+    let mut lab = lab();
+    let mut writes_at = |second, used_mib, is_freeing| {
+        let now = lab.start + Duration::from_secs(second);
+        lab.hear(1, leader(60), now);
+        lab.hear(2, disk(2, 60), now);
+        lab.hear(3, disk(3, used_mib), now);
+        lab.topology.note_freeing(id(3), is_freeing, now);
+        lab.told(now).0
+    };
+
+    assert_eq!(writes_at(0, 100, false), Writes::Refused);
+    assert_eq!(writes_at(1, 70, true), Writes::GoOn);
+    let full = [100, 159, 160].map(|second| writes_at(second, 100, true));
+    assert_eq!(full, [Writes::Wait, Writes::Wait, Writes::Refused]);
+}
+
+#[test]
 fn no_rebuild_is_promised_on_a_disk_that_is_too_small() {
     let mut lab = lab();
     lab.register(4, "10.0.0.4:6800", "c");

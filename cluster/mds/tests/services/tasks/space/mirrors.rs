@@ -166,16 +166,16 @@ async fn a_standby_pauses_its_round_and_then_returns_to_its_point() {
 }
 
 #[tokio::test]
-async fn a_standby_names_the_way_back_from_a_switchover_that_is_stuck() {
+async fn a_standby_names_no_way_back_from_a_switchover_whose_problem_may_pass() {
     let side = Side::standby().await;
     side.promote().await.unwrap();
     side.hear(pb::MirrorSide { problem: "no room".into(), ..peer("demoting", FIRST) }).await;
     let problem = side.problem().await;
-    assert!(problem.contains("pause m at this site") && problem.contains("--force at site b"));
+    assert!(problem.contains("no room") && !problem.contains("go back"), "{problem}");
 }
 
 #[tokio::test]
-async fn so_does_the_side_that_has_stepped_down() {
+async fn nor_does_the_side_that_has_stepped_down() {
     let side = Side::primary().await;
     let first = side.cut().await;
     side.hear(peer("standby", first)).await;
@@ -185,7 +185,7 @@ async fn so_does_the_side_that_has_stepped_down() {
 
     side.tell("the standby is full").await;
     let problem = side.problem().await;
-    assert!(problem.contains("pause m at site b") && problem.contains("--force at this site"));
+    assert!(problem.contains("the standby is full") && !problem.contains("go back"), "{problem}");
 }
 
 #[tokio::test]
