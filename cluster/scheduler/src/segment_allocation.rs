@@ -315,22 +315,26 @@ mod tests {
         now: Instant,
     }
 
+    fn copyset_row(id: u32, members: &[u32]) -> (Key, Vec<u8>) {
+        let row = format!(r#"{{"members":{members:?},"led":true,"term":1,"index":1}}"#);
+        (Key::Copyset(CopysetId::new(id)), row.into())
+    }
+
+    fn alone(id: u32) -> (Key, Vec<u8>) {
+        copyset_row(id, &[id % 2 + 1])
+    }
+
     impl Lab {
         fn new(fields: [&str; 2]) -> Self {
-            Self::with(fields, 1..=1000)
+            Self::with(fields, (1..=1000).map(alone))
         }
 
-        fn with(fields: [&str; 2], copysets: impl Iterator<Item = u32>) -> Self {
+        fn with(fields: [&str; 2], copysets: impl Iterator<Item = (Key, Vec<u8>)>) -> Self {
             let servers = (1..).zip(fields).map(|(id, more)| {
                 let row = format!(
                     r#"{{"id":{id},"store_uuid":"u","zone":"z","gone":false,"registered_ms":1{more}}}"#
                 );
                 (Key::Chunkserver(ChunkserverId::new(id)), row.into())
-            });
-            let copysets = copysets.map(|id| {
-                let row =
-                    format!(r#"{{"members":[{}],"led":true,"term":1,"index":1}}"#, id % 2 + 1);
-                (Key::Copyset(CopysetId::new(id)), row.into())
             });
             let state = MetaState::from_rows(servers.chain(copysets)).expect("sound");
             let now = Instant::now();
@@ -395,8 +399,38 @@ mod tests {
     }
 
     #[test]
+    fn a_full_member_that_awaits_a_transfer_gives_guests_no_error() {
+        let [first, second] = [1, 2].map(ChunkserverId::new);
+        for (awaiting_snapshot, refusal) in [
+            (vec![ReplicaId::new(second, 0)], RefusalKind::Unavailable),
+            (Vec::new(), RefusalKind::NoSpace),
+        ] {
+            let mut lab = Lab::with(["", ""], [copyset_row(1, &[1, 2])].into_iter());
+            let (copyset, replica) = (CopysetId::new(1), ReplicaId::new(first, 0));
+            let leads = ReplicaReport {
+                copyset,
+                replica,
+                leader: true,
+                awaiting_snapshot,
+                ..Default::default()
+            };
+            lab.topology.report(
+                first,
+                Heartbeat { replicas: vec![leads], ..Default::default() },
+                lab.now,
+            );
+
+            // The leader falls silent.
+            lab.now += Duration::from_secs(5);
+            lab.topology.report(second, Heartbeat { full: true, ..Default::default() }, lab.now);
+            assert_eq!(lab.place(), Err(refusal));
+        }
+    }
+
+    #[test]
     fn a_few_copysets_do_not_get_everything_during_a_drain() {
-        let lab = Lab::with([DRAINING, ""], (1..=1000).filter(|id| id % 2 == 0 || *id < 10));
+        let lab =
+            Lab::with([DRAINING, ""], (1..=1000).filter(|id| id % 2 == 0 || *id < 10).map(alone));
         assert!(lab.chosen().contains(&1));
     }
 

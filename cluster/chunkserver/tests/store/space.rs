@@ -137,6 +137,26 @@ fn guests_wait_for_a_full_member_that_gives_up_stale_data() {
 }
 
 #[test]
+fn guests_wait_for_stale_data_on_the_leaders_disk_before_a_report_calls_that_full() {
+    with_a_server(async |server, copyset| {
+        let slabs = &copyset.shared().store.disk().slabs;
+        let whole = zeroes(1, 0, CHUNK_BYTES);
+        assert_eq!(send(copyset, Guest, whole).await, Ok(()));
+        assert_eq!(send(copyset, Guest, ChunkCommand { chunk: chunk(1), ..whole }).await, NO_SPACE);
+        until("a full disk", async || slabs.full()).await;
+
+        let new = zeroes(2, 0, BLOCK);
+        server.state.note_stale_data(&HashSet::from([ChunkserverId::new(2)]));
+        assert_eq!(send(copyset, Guest, new).await, NO_SPACE, "that is another disk");
+
+        server.state.note_stale_data(&HashSet::from([ChunkserverId::new(1)]));
+        let later = Err(Fault::Unavailable(Unavailable::Overloaded));
+        assert_eq!(send(copyset, Guest, new).await, later);
+        assert_eq!(send(copyset, Background, new).await, NO_SPACE);
+    });
+}
+
+#[test]
 fn guests_take_only_a_share_of_a_fuller_member_before_its_next_report() {
     with_a_server(async |server, copyset| {
         let fill = Fill { used: 0, limit: PART.into() };

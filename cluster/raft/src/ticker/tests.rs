@@ -171,3 +171,26 @@ async fn a_voter_that_alone_has_logged_its_removal_completes_it() {
     leaving.shutdown().await;
     staying.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_receiver_without_room_is_needed_while_the_third_voter_is_down() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let log: [&[&[u64]]; 2] = [&[&[1, 2, 3]], &[&[1, 2, 3]]];
+    let (first_host, first, one) = left_with(dir.path(), 1, &log).await;
+    let (second_host, second, two) = left_with(dir.path(), 2, &log).await;
+    let both = [&first.member.receivers, &second.member.receivers];
+
+    // Either may become the leader, and only the leader judges.
+    both.iter().for_each(|it| it.note_needed(true));
+    let book = HashMap::from([(NodeId(1).host(), one), (NodeId(2).host(), two)]);
+    [&first_host, &second_host].into_iter().for_each(|host| host.set_addresses(book.clone()));
+    until("two voters suffice", &first, |_| both.iter().any(|it| !it.are_needed())).await;
+
+    first.member.receivers.note_refused(NodeId(2));
+    second.member.receivers.note_refused(NodeId(1));
+    both.iter().for_each(|it| it.note_needed(false));
+    until("the follower is needed", &first, |_| both.iter().any(|it| it.are_needed())).await;
+
+    first_host.shutdown().await;
+    second_host.shutdown().await;
+}

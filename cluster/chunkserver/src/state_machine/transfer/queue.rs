@@ -43,12 +43,14 @@ pub(super) struct Need {
     pub(super) held: u64,
     /// Old data of the replica that is freed at the end.
     pub(super) replaced: u64,
+    /// The replica has applied log entries since `replaced` was counted.
+    pub(super) has_applied: bool,
 }
 
 impl Need {
     /// Whether new data lies beside old data for a while.
     fn is_temporary(self) -> bool {
-        self.replaced > 0
+        self.replaced > 0 || self.has_applied
     }
 
     /// The need after all that has arrived was dropped.
@@ -213,7 +215,7 @@ impl TransferQueue {
     /// they write lies beside the transfer's data, even if the replica was empty at first.
     pub(super) fn note_applying(&mut self, replica: u64) {
         if let Some(claim) = self.claims.get_mut(&replica) {
-            claim.need.replaced = claim.need.replaced.max(1);
+            claim.need.has_applied = true;
         }
     }
 
@@ -415,7 +417,7 @@ mod tests {
     }
 
     fn request(missing: u64, replaced: u64) -> Request {
-        let need = Need { missing, held: 0, replaced };
+        let need = Need { missing, replaced, ..Need::default() };
         Request { transfer: 1, need, is_complete: false, took: Duration::ZERO }
     }
 

@@ -112,7 +112,7 @@ impl Receivers {
     }
 
     /// Notes that `node` has no room for its snapshot now.
-    pub(super) fn note_refused(&self, node: NodeId) {
+    pub(crate) fn note_refused(&self, node: NodeId) {
         self.refused.lock().insert(node);
     }
 
@@ -127,7 +127,7 @@ impl Receivers {
     }
 
     /// What [`Receivers::note_needed`] was last told.
-    pub(super) fn are_needed(&self) -> bool {
+    pub(crate) fn are_needed(&self) -> bool {
         self.are_needed.load(Ordering::Relaxed)
     }
 
