@@ -20,10 +20,17 @@ pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The wall clock, checked against the machine's uptime, for what a date ends for good.
+/// The wall clock, checked against the machine's uptime, for what a date ends for good. It
+/// outlasts a leadership, and so does what it counts. Its locks come last.
 #[derive(Debug)]
 pub(crate) struct CheckedClock {
     reference: Mutex<Reference>,
+    /// For how long this server has led, in all.
+    led: Mutex<Duration>,
+    /// Of the volumes in the trash.
+    pub trash_retentions: Mutex<Retentions>,
+    /// Of the tiers of deleted file systems.
+    pub tier_retentions: Mutex<Retentions>,
 }
 
 /// The time, in milliseconds since 1970. After a jump it is unknown which side of the jump is
@@ -58,7 +65,22 @@ struct Reference {
 impl CheckedClock {
     /// Trusts the present time.
     pub(crate) fn start() -> Self {
-        Self { reference: Mutex::new(Reference { trusted: Sample::now(), jumped_at: None }) }
+        Self {
+            reference: Mutex::new(Reference { trusted: Sample::now(), jumped_at: None }),
+            led: Mutex::default(),
+            trash_retentions: Mutex::default(),
+            tier_retentions: Mutex::default(),
+        }
+    }
+
+    /// Adds to the time for which this server has led.
+    pub(crate) fn note_led(&self, time: Duration) {
+        *self.led.lock() += time;
+    }
+
+    /// Whether data that is kept for `time` may end by its date, in a leadership of this age.
+    pub(crate) fn is_trusted(&self, time: Duration, leadership_age: Duration) -> bool {
+        leadership_age >= least_wait(time) || *self.led.lock() >= DOUBT_TIME
     }
 
     /// The time now.
@@ -67,9 +89,9 @@ impl CheckedClock {
     }
 }
 
-/// How long a new leader waits before it ends data that is kept for `time`. A clock that is wrong
-/// from the start can not be told from a long outage.
-pub(crate) fn least_wait(time: Duration) -> Duration {
+/// How long a server waits before it ends data that is kept for `time`. A clock that is wrong from
+/// the start can not be told from a long outage.
+fn least_wait(time: Duration) -> Duration {
     time.min(DOUBT_TIME)
 }
 
@@ -84,9 +106,12 @@ pub(crate) struct Retained {
     pub ends_ms: u64,
 }
 
-/// Counts for one leadership how long data has been kept, so that no wall clock shortens that.
+/// Counts how long data has been kept while this server runs, so that no wall clock shortens that.
 #[derive(Debug, Default)]
-pub(crate) struct Retentions(BTreeMap<[u64; 2], Watch>);
+pub(crate) struct Retentions {
+    watches: BTreeMap<[u64; 2], Watch>,
+    has_looked: bool,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Watch {
@@ -99,22 +124,25 @@ struct Watch {
 impl Retentions {
     /// Looks at all that is kept, and forgets the rest. `date_ms` is the earliest time.
     pub(crate) fn look(&mut self, all: &[Retained], date_ms: u64, now: Moment) {
-        let before = std::mem::take(&mut self.0);
+        let before = std::mem::take(&mut self.watches);
+        let has_looked = std::mem::replace(&mut self.has_looked, true);
         for &Retained { key, time, ends_ms } in all {
             let by_date = Duration::from_millis(ends_ms.saturating_sub(date_ms));
             let (began, rest) = match before.get(&key) {
                 Some(watch) => (watch.began, watch.rest),
+                // Its time begins here. The date is from the leader, whose clock may differ.
+                None if has_looked => (now, time),
                 None => (now, by_date.clamp(least_wait(time), time)),
             };
             // After the whole time, an end that still lies ahead came from a wrong clock.
             let needed = if by_date.is_zero() { rest } else { time };
-            self.0.insert(key, Watch { began, rest, is_over: now.since(began) >= needed });
+            self.watches.insert(key, Watch { began, rest, is_over: now.since(began) >= needed });
         }
     }
 
     /// Whether its time was over at the last look.
     pub(crate) fn is_over(&self, key: [u64; 2]) -> bool {
-        self.0.get(&key).is_some_and(|watch| watch.is_over)
+        self.watches.get(&key).is_some_and(|watch| watch.is_over)
     }
 }
 
@@ -177,7 +205,7 @@ mod tests {
         assert_eq!(read(&mut clock, 3, START_S + 30), [START_S + 30; 2]);
     }
 
-    /// Data is kept for 7 days, until day 107. A new leader looks once a day, and its clock shows
+    /// Data is kept for 7 days, until day 107. A new server looks once a day, and its clock shows
     /// these days. Returns after how many days the time is over.
     fn days_kept(mut date_on: impl FnMut(u64) -> u64) -> Option<u64> {
         let time = Duration::from_secs(7 * DAY_S);
@@ -198,12 +226,34 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_keeps_data_for_at_least_a_day_and_at_most_its_whole_time() {
+    fn a_new_server_keeps_data_for_at_least_a_day_and_at_most_its_whole_time() {
         assert_eq!(days_kept(|day| 104 + day), Some(3));
         assert_eq!(days_kept(|day| 500 + day), Some(1));
         assert_eq!(days_kept(|day| day), Some(7));
         let corrected = |day| if day == 0 { 500 } else { 104 + day };
         assert_eq!(days_kept(corrected), Some(3));
+    }
+
+    #[test]
+    fn a_follower_whose_clock_is_ahead_counts_the_whole_time_of_a_new_deletion() {
+        let (time, date_ms) = (Duration::from_secs(7 * DAY_S), 500 * DAY_S * 1000);
+        let kept = [Retained { key: [1, 1], time, ends_ms: 107 * DAY_S * 1000 }];
+        let (mut retentions, start) = (Retentions::default(), Moment::now());
+        retentions.look(&[], date_ms, start);
+
+        for day in 0..=7 {
+            retentions.look(&kept, date_ms, start + Duration::from_secs(day * DAY_S));
+            assert_eq!(retentions.is_over([1, 1]), day == 7, "day={day}");
+        }
+    }
+
+    #[test]
+    fn short_leaderships_add_up_to_trust_in_the_clock() {
+        let (clock, time, half_day) = (CheckedClock::start(), 7 * DOUBT_TIME, DOUBT_TIME / 2);
+        clock.note_led(half_day);
+        assert!(!clock.is_trusted(time, half_day) && clock.is_trusted(half_day, half_day));
+        clock.note_led(half_day);
+        assert!(clock.is_trusted(time, Duration::ZERO));
     }
 
     #[test]

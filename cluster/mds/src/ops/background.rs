@@ -5,10 +5,11 @@
 
 use crate::ops::TICK;
 use crate::ops::leadership::{Leadership, Leaderships};
-use crate::ops::tasks::tick_and_store_cleanup::Job;
+use crate::ops::tasks::tick_and_store_cleanup::{Job, retained_tiers};
 use futures_util::FutureExt;
 use spline_metadata::MetaState;
 use spline_metadata::snapshots::Tally;
+use spline_process::clock::Moment;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,10 +20,10 @@ use tokio::task::{AbortHandle, JoinSet};
 pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
-        // The doubt after a jump must also pass while this server follows.
-        leaderships.clock.read();
+        count_time(&leaderships);
         match leaderships.current().await {
             Ok(leadership) => {
+                leaderships.clock.note_led(TICK);
                 crate::ops::moves::tidy(&leadership).await;
                 crate::ops::mirrors::space::tidy(&leadership).await;
                 leadership.trash.tidy().await;
@@ -31,6 +32,15 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
             Err(_) => leaderships.metrics.snapshots.set(Tally::default(), 0),
         }
     }
+}
+
+/// Lets retentions, and the doubt after a jump of the clock, pass also while this server follows.
+fn count_time(Leaderships { clock, meta_log, .. }: &Leaderships) {
+    let (volumes, tiers) =
+        meta_log.peek(|state| (crate::ops::trash::retained(state), retained_tiers(state)));
+    let (date_ms, now) = (clock.read().earliest_ms, Moment::now());
+    clock.trash_retentions.lock().look(&volumes, date_ms, now);
+    clock.tier_retentions.lock().look(&tiers, date_ms, now);
 }
 
 /// Most jobs at a time. Each tick begins more, so a thousand schedules of the same hour take some

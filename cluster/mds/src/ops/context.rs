@@ -4,7 +4,7 @@
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
 //! reports of hosts, portals, gateways, placements of file systems, mirrors.
 
-use crate::clock::{CheckedClock, Retentions, least_wait};
+use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::ops::soft_state::file_placements::FilePlacements;
@@ -66,10 +66,6 @@ pub(crate) struct Context {
     pub clock: Arc<CheckedClock>,
     /// When the leadership began.
     began: Moment,
-    /// Of the volumes in the trash. Its lock comes last.
-    pub trash_retentions: Mutex<Retentions>,
-    /// Of the tiers of deleted file systems, likewise.
-    pub tier_retentions: Mutex<Retentions>,
     /// The inventory after a restore, and the catalogue.
     pub recovery: crate::ops::soft_state::recovery_progress::Recovery,
     leases: Mutex<Leases>,
@@ -114,8 +110,6 @@ impl Context {
             metrics,
             clock,
             began: Moment::now(),
-            trash_retentions: Default::default(),
-            tier_retentions: Default::default(),
             recovery: Default::default(),
             leases,
             topology,
@@ -134,7 +128,7 @@ impl Context {
 
     /// Whether this leader may end data that is kept for so many seconds, going by its date.
     pub(crate) fn has_watched(&self, seconds: u64) -> bool {
-        self.began.elapsed() >= least_wait(Duration::from_secs(seconds))
+        self.clock.is_trusted(Duration::from_secs(seconds), self.began.elapsed())
     }
 
     /// Compares the state with `revision`, which a caller has seen. If that is newer, this server

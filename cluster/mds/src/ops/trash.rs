@@ -13,7 +13,6 @@ use spline_metadata::command::Command;
 use spline_metadata::command::pools::TrashCommand;
 use spline_metadata::refusal::Refusal;
 use spline_metadata::trash::not_in_trash;
-use spline_process::clock::Moment;
 use spline_scheduler::trash_purge::{self, Pass};
 use spline_types::space::BACKGROUND_PERCENT;
 use spline_types::{PoolName, VolumeId, VolumeName};
@@ -37,6 +36,15 @@ struct Looks {
     next: Instant,
     /// Since when only [`Pass::LastResort`] has found something to purge.
     stuck_since: Option<Instant>,
+}
+
+/// The volumes in the trash, with their times.
+pub(in crate::ops) fn retained(state: &MetaState) -> Vec<Retained> {
+    Vec::from_iter(state.trash().map(|(volume, trashed)| Retained {
+        key: [volume.id.get(), trashed.deleted_ms],
+        time: Duration::from_millis(trashed.expires_ms.saturating_sub(trashed.deleted_ms)),
+        ends_ms: trashed.expires_ms,
+    }))
 }
 
 /// The operations on the trash.
@@ -157,17 +165,9 @@ impl Trash {
     }
 
     async fn expire(&self) -> Result<(), Refusal> {
-        let mut kept = self.context.meta_log.peek(|state| {
-            Vec::from_iter(state.trash().map(|(volume, trashed)| Retained {
-                key: [volume.id.get(), trashed.deleted_ms],
-                time: Duration::from_millis(trashed.expires_ms.saturating_sub(trashed.deleted_ms)),
-                ends_ms: trashed.expires_ms,
-            }))
-        });
-        let date_ms = self.context.clock.read().earliest_ms;
+        let mut kept = self.context.meta_log.peek(retained);
         {
-            let mut retentions = self.context.trash_retentions.lock();
-            retentions.look(&kept, date_ms, Moment::now());
+            let retentions = self.context.clock.trash_retentions.lock();
             kept.retain(|it| retentions.is_over(it.key));
         }
         kept.truncate(BATCH_MAX);

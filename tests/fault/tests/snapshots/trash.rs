@@ -30,6 +30,20 @@ fn a_server_that_starts_after_the_expiry_does_not_trust_its_clock() -> anyhow::R
 }
 
 #[test]
+fn a_volume_expires_although_each_leadership_is_shorter_than_its_time() -> anyhow::Result<()> {
+    let sh = Shell::with_trash("")?;
+    sh.script("spline cluster set trash_time=3s")?;
+    sh.until("volume create a 1M", |_| true)?;
+    sh.script("spline volume rm a --yes")?;
+
+    // Each change of a setting begins a leadership.
+    eventually("an empty trash", || {
+        sh.script("spline cluster set trash_time=1h; spline cluster set trash_time=2h")?;
+        Ok(sh.names("trash ls")?.is_empty())
+    })
+}
+
+#[test]
 fn a_nearly_full_pool_purges_the_oldest_and_no_more() -> anyhow::Result<()> {
     // Half of that is spare, so 30 MiB make the disks nearly full.
     let sh = Shell::with_trash("capacity = \"64M\"\n")?;

@@ -13,7 +13,6 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::tasks::{Cleanup, RowId, Stage};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::task_table::TaskTable;
-use spline_process::clock::Moment;
 use spline_types::ordered::set_of;
 use std::time::{Duration, Instant};
 
@@ -39,6 +38,20 @@ fn has_failed(task_table: &TaskTable, backup: &str) -> bool {
     failed.any(|task| task.work.backup().is_some_and(|made| made.address.id == backup))
 }
 
+/// The tiers of deleted file systems, with their times.
+pub(in crate::ops) fn retained_tiers(state: &MetaState) -> Vec<Retained> {
+    Vec::from_iter(state.task_table().abandoned_tiers().map(|(id, row, task)| Retained {
+        key: [id.0, 0],
+        time: Duration::from_secs(row.settings.keep_seconds),
+        ends_ms: match (task, row.due_ms) {
+            // The date has passed, and the row has that of the next attempt.
+            (Some(_), _) => 0,
+            (None, 0) => u64::MAX,
+            (None, due_ms) => due_ms,
+        },
+    }))
+}
+
 impl Tasks {
     /// Does what only needs the log, and returns the jobs.
     pub(in crate::ops) async fn tick(&self) -> Result<Vec<Job>, Refusal> {
@@ -56,7 +69,6 @@ impl Tasks {
             let progress = context.worker_registry().progress(attempt);
             self.finish(attempt, progress, Ending::Silent).await?;
         }
-        self.watch_abandoned_tiers(now_ms);
         self.keep_up().await?;
         if let Err(refusal) = self.give_way().await {
             tracing::warn!(%refusal, "could not make a task give way to guests");
@@ -88,25 +100,9 @@ impl Tasks {
         }))
     }
 
-    fn watch_abandoned_tiers(&self, date_ms: u64) {
-        let kept = self.context.meta_log.peek(|state| {
-            Vec::from_iter(state.task_table().abandoned_tiers().map(|(id, row, task)| Retained {
-                key: [id.0, 0],
-                time: Duration::from_secs(row.settings.keep_seconds),
-                ends_ms: match (task, row.due_ms) {
-                    // The date has passed, and the row has that of the next attempt.
-                    (Some(_), _) => 0,
-                    (None, 0) => u64::MAX,
-                    (None, due_ms) => due_ms,
-                },
-            }))
-        });
-        self.context.tier_retentions.lock().look(&kept, date_ms, Moment::now());
-    }
-
     /// The deletions of tiers that wait although their date has passed: the clock may be wrong.
     pub(super) fn early_deletions(&self, state: &MetaState) -> Vec<RowId> {
-        let retentions = self.context.tier_retentions.lock();
+        let retentions = self.context.clock.tier_retentions.lock();
         let all = state.task_table().abandoned_tiers();
         all.filter_map(|(id, _, task)| task.filter(|_| !retentions.is_over([id.0, 0]))).collect()
     }
