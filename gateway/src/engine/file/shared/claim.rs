@@ -18,12 +18,15 @@ impl SharedFile {
         record_rules::claim(record, &self.me, claim, false, now()).map(drop)
     }
 
-    /// Judges a claim by the record in the store, and leaves that as it is.
+    /// Judges a claim by the record in the store, and does not claim it.
     pub(in crate::engine::file) fn judge_stored(
         &self,
         claim: Claim,
     ) -> Result<Result<(), Obstacle>, OpenError> {
-        self.store.change(|record| self.judge(record.as_ref(), claim))
+        self.store.change(|record| {
+            record.iter_mut().for_each(|record| record.limit_reservation(now()));
+            self.judge(record.as_ref(), claim)
+        })
     }
 
     pub(in crate::engine::file) fn claim(
@@ -55,6 +58,7 @@ impl SharedFile {
         };
         let if_busy = |step: &dyn Fn(&mut Record)| {
             self.store.change(|record| {
+                record.iter_mut().for_each(|record| record.limit_reservation(now()));
                 record.iter_mut().filter(|record| is_busy(record)).for_each(step);
                 self.judge(record.as_ref(), claim)
             })

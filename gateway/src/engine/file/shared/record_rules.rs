@@ -111,6 +111,15 @@ impl Record {
         }
     }
 
+    /// Keeps a free file for at most [`KEPT_SECONDS`] more. The asker's clock may have been ahead.
+    pub(super) fn limit_reservation(&mut self, now: UnixTime) {
+        if !self.is_in_use()
+            && let Some((_, until)) = &mut self.asker
+        {
+            *until = UnixTime(until.0.min(now.0.saturating_add(KEPT_SECONDS)));
+        }
+    }
+
     /// Stops asking, unless the holder has begun to yield.
     pub(super) fn withdraw(&mut self, me: &Name) {
         if self.state == State::Held {

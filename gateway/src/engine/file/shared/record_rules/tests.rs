@@ -52,6 +52,22 @@ fn an_asker_that_gives_up_or_dies_keeps_nobody_away() {
 }
 
 #[test]
+fn an_asker_whose_clock_was_ahead_keeps_others_away_for_only_a_minute() {
+    let (mut record, [a, b, c]) = held();
+    record.ask(&b, UnixTime(NOW.0 + 1000 * KEPT_SECONDS));
+    record.give_back(&a);
+    let mut open_after = |seconds: u64| {
+        let now = UnixTime(NOW.0 + seconds);
+        record.limit_reservation(now);
+        claim(Some(&record), &c, Claim::Open, false, now).map(drop)
+    };
+
+    assert_eq!(open_after(0), Err(Obstacle::Asker(b.clone())));
+    assert_eq!(open_after(KEPT_SECONDS - 1), Err(Obstacle::Asker(b)));
+    assert_eq!(open_after(KEPT_SECONDS), Ok(()));
+}
+
+#[test]
 fn restarts_and_new_names_keep_the_epoch() {
     let (mut record, [a, b, renamed]) = held();
     assert_eq!(get(&record, &renamed, Claim::Kept(FIRST)).map(|it| it.epoch), Ok(FIRST));
