@@ -120,8 +120,10 @@ pub(crate) async fn run(command: MirrorCommand, caller: &Caller) -> anyhow::Resu
         }
         MirrorCommand::Add { name, volumes, to, every } => {
             let every = every.map(|seconds| Duration::from_secs(seconds.into()));
-            shown(client.add_mirror(&name, &volumes, &to, every).await?)?;
-            waits::until_paired(client, &name).await?
+            let reply = client.add_mirror(&name, &volumes, &to, every).await?;
+            let is_new = reply.changed;
+            shown(reply)?;
+            waits::until_paired(client, &name, is_new).await?
         }
         MirrorCommand::Pause(Named { name }) => shown(client.pause_mirror(&name).await?)?,
         MirrorCommand::Resume(Named { name }) => shown(client.resume_mirror(&name).await?)?,

@@ -61,8 +61,9 @@ fn problem_of(mirror: &Mirror) -> String {
     }
 }
 
-/// Waits until the other site has created the standby.
-pub(super) async fn until_paired(client: &MdsClient, name: &str) -> Result<Mirror> {
+/// Waits until the other site has created the standby. If it refuses, a new mirror is removed.
+/// Without an answer the mirror stays, because its standby may exist.
+pub(super) async fn until_paired(client: &MdsClient, name: &str, is_new: bool) -> Result<Mirror> {
     let mut watch = Watch::new(client, name);
     loop {
         let mirror = watch.look().await?;
@@ -71,6 +72,12 @@ pub(super) async fn until_paired(client: &MdsClient, name: &str) -> Result<Mirro
         }
         // Two sites that were added a moment ago have yet to find each other.
         let is_refused = mirror.problem.starts_with(&format!("site {} refuses", mirror.site));
+        if is_refused && is_new {
+            client.remove_mirror(name).await.with_context(|| {
+                format!("{}; end the mirror with spline mirror rm {name}", mirror.problem)
+            })?;
+            bail!("the mirror is not added: {}", mirror.problem);
+        }
         if is_refused || watch.begun.elapsed() > ANSWER_LIMIT {
             bail!(
                 "the mirror is added, but has no standby yet: {}; it begins when that is solved, or \

@@ -167,8 +167,11 @@ fn a_group_fails_over_and_back_and_nothing_is_lost() -> Result<()> {
     work(&a, db, &mut of_db)?;
     work(&a, log, &mut of_log)?;
 
-    a.refuses("mirror add shop prod/db prod/log --to b --every 2s", "lacks its wrapping key")?;
+    let add = "mirror add shop prod/db prod/log --to b --every 2s";
+    a.refuses(add, "lacks its wrapping key")?;
+    ensure!(list(&a.run("mirror ls")?).is_empty(), "the refused mirror stays");
     b.take_key(&a)?;
+    a.run(add)?;
     b.gets(log, &of_log)?;
     ensure!(Export::refused(b.cluster.dir(), &b.cluster.gateway_socket(), db)?.contains("standby"));
     for site in [&a, &b] {

@@ -17,7 +17,7 @@ use spline_metadata::mirrors::Ownership;
 use spline_metadata::record::mirrors::{
     Content, Mirror, MirrorId, Point, PointId, Position, Role, ShortName, Side,
 };
-use spline_metadata::refusal::Refusal;
+use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_process::clock::Moment;
 use spline_types::volume_spec::Attributes;
 use spline_types::{BlockSize, OnUnavailable, PoolId, VolumeKind, VolumeLimits, VolumeName};
@@ -279,7 +279,7 @@ pub(crate) async fn verified(
     change(context, at.id, end.unwrap_or(MirrorChange::StopVerifying)).await
 }
 
-/// Creates a standby, or the volumes that it still lacks.
+/// Creates a standby, or the volumes that it still lacks. Nothing stays of one that is refused.
 ///
 /// # Errors
 /// `Denied` for a name outside the site's prefix; `Exists`; `Precondition` for a missing key or
@@ -306,9 +306,24 @@ pub(crate) async fn accept(
     if !exists {
         log(context, MirrorCommand::Add(Box::new(standby))).await?;
     }
+    let added = add_volumes(context, at.id, lacking).await;
+    // After these, another call goes on with the standby.
+    let is_transient =
+        |it: &Refusal| matches!(it.kind, RefusalKind::Unavailable | RefusalKind::Conflict);
+    if !exists && added.as_ref().is_err_and(|refusal| !is_transient(refusal)) {
+        change(context, at.id, MirrorChange::Remove).await?;
+    }
+    added
+}
+
+async fn add_volumes(
+    context: &Context,
+    id: MirrorId,
+    lacking: Vec<(usize, NewVolume)>,
+) -> Result<(), Refusal> {
     for (index, new) in lacking {
         require_unreserved(context, &new.name, None).await?;
-        change(context, at.id, MirrorChange::AddVolume(index, Box::new(new))).await?;
+        change(context, id, MirrorChange::AddVolume(index, Box::new(new))).await?;
     }
     Ok(())
 }
@@ -322,6 +337,7 @@ impl Offered {
         check_size(size, block_size)?;
         check_count(state)?;
         state.ensure_name_is_free(name)?;
+        state.may_promise(name, size, None)?;
         state.ensure_same_owners(name, key.as_ref(), self.ownership)?;
 
         let asked = Attributes { pool: site.pool.clone(), ..Default::default() };

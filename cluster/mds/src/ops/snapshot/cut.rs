@@ -46,7 +46,7 @@ pub(crate) enum Origin {
     Schedule,
     /// A clone or a task, which must be logged within a lease. The snapshot has no name.
     Hidden,
-    /// A round of a mirror. As [`Self::Hidden`], but it does without gateways that are silent.
+    /// A round of a mirror. As [`Self::Hidden`], but it does without silent sessions.
     Round,
 }
 
@@ -302,18 +302,18 @@ impl Snapshots {
         origin: Origin,
         force: bool,
     ) -> Result<Cut, Setback> {
+        let silent = self.silent_among(permit, &open, origin, force).await;
+        open.retain(|part| !silent.contains(part));
         for part in &open {
             file_systems::await_served(&self.context, part.id.volume, part.epoch).await?;
         }
 
-        let silent = self.silent_among(permit, &open, origin, force).await;
         let (has_silent_session, until) = (!silent.is_empty(), Instant::now() + COMPARE_LIMIT);
         if has_silent_session {
             if origin != Origin::Round {
                 return Err(Setback::Silent(silent));
             }
             self.cut_silent(&silent, &mut cut, until).await?;
-            open.retain(|part| !silent.contains(part));
         }
 
         self.log(SnapshotCommand::BeginCut(cut.clone())).await?;
@@ -365,7 +365,6 @@ impl Snapshots {
     ) -> Result<(), Refusal> {
         self.context.metrics.snapshots.attempt("silent");
         self.context.meta_log.peek(|state| {
-            ensure_no_file_system(state, silent)?;
             // Its gateway may have segments that the rows lack.
             let mut volumes = silent.iter().filter_map(|part| state.volume(part.id.volume));
             volumes.find(|it| state.is_unheard(it)).map(unheard).map_or(Ok(()), Err)

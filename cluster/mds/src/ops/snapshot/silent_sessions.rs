@@ -5,6 +5,9 @@
 //! and one afterwards. If both are equal, that is what the volume had at the moment of the cut
 //! (`cut_is_a_point`). Whatever the gateway writes later counts in a newer era.
 //!
+//! The same holds for a file server. What it has not committed is then missing from the point, as
+//! after a power cut.
+//!
 //! Called by `cut`, and for allocations and switchovers. Must never know: rounds, the other site.
 
 use super::cut_coordinator::CutPermit;
@@ -190,30 +193,44 @@ impl Snapshots {
     /// Lets a session learn of a new segment only once it writes in the volume's era. The segment's
     /// copysets may not have sealed what a mirror has cut without that session.
     ///
+    /// A file server commits before it changes its era, and may need the segment for that. So it
+    /// may be one era behind: a cut without it takes two. If it stays further behind, it must open
+    /// the volume again.
+    ///
     /// # Errors
-    /// `Unavailable`.
+    /// `Unavailable`; `Fenced` for such a file server.
     pub(crate) async fn await_era(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
-        let is_behind = |state: &MetaState| {
+        let check = |state: &MetaState| {
             let is_cut = state.mirrors().of_volume(id).is_some_and(|it| it.role != Role::Standby);
-            let volume = state.volume(id).filter(|it| is_cut && !it.is_file_system());
-            volume.filter(|it| it.epoch == epoch && !state.is_recovering()).is_some_and(|it| {
-                self.reached
-                    .lock()
-                    .get(&id)
-                    .is_none_or(|reached| *reached < (epoch, it.lineage.era))
-            })
+            let is_meant = |it: &&Volume| is_cut && it.epoch == epoch && !state.is_recovering();
+            let Some(volume) = state.volume(id).filter(is_meant) else { return Ok(()) };
+
+            let reached = self.reached.lock().get(&id).copied();
+            let told = reached.and_then(|(of, era)| (of == epoch).then_some(era));
+            let tolerated =
+                if volume.is_file_system() { told.unwrap_or(Era::FIRST).next() } else { told };
+            if tolerated >= Some(volume.lineage.era) {
+                Ok(())
+            } else if volume.is_file_system() && told.is_some() {
+                Err(Refusal::fenced(format!(
+                    "the file server has missed a cut of a mirror, and must open the file system \
+                     again: id={id}"
+                )))
+            } else {
+                Err(Refusal::unavailable(format!(
+                    "the session has yet to hear of the last cut of a mirror, try again: id={id}"
+                )))
+            }
         };
 
         let until = Instant::now() + ERA_LIMIT;
-        while self.context.meta_log.peek(is_behind) {
-            if Instant::now() >= until {
-                return Err(Refusal::unavailable(format!(
-                    "the gateway has yet to hear of the last cut of a mirror, try again: id={id}"
-                )));
+        loop {
+            let checked = self.context.meta_log.peek(check);
+            if checked.is_ok() || Instant::now() >= until {
+                return checked;
             }
             sleep(LOOK_EVERY).await;
         }
-        Ok(())
     }
 }
 

@@ -85,9 +85,17 @@ fn a_site_creates_standbys_only_below_its_prefix() -> Result<()> {
     for (name, why) in [("other", "--prefix"), ("prod/own", "a volume of this name exists")] {
         a.run(&format!("volume create {name} 1M"))?;
         a.refuses(&format!("mirror add more {name} --to b"), why)?;
-        a.run("mirror rm more")?;
     }
-    ensure!(list(&b.run("mirror ls")?).len() == 1);
+
+    // Each of the two would fit.
+    b.run("quota set prod/ --size 24M")?;
+    a.run("volume create prod/one 2M")?;
+    a.run("volume create prod/two 2M")?;
+    a.refuses("mirror add more prod/one prod/two --to b", "quota")?;
+    ensure!(b.run("volume info prod/one").is_err(), "half a standby stays");
+    for site in [&a, &b] {
+        ensure!(list(&site.run("mirror ls")?).len() == 1);
+    }
     Ok(())
 }
 
@@ -288,6 +296,27 @@ fn a_file_system_is_mirrored_unless_it_has_a_tier() -> Result<()> {
 }
 
 #[test]
+fn a_file_system_without_a_server_stops_no_round() -> Result<()> {
+    let (a, b, mut content) = (Site::start("")?, Site::start("")?, Vec::new());
+    let mut server = a.cluster.start_file_server()?;
+    pair(&a, &b)?;
+    a.run("fs create files 1G")?;
+    a.run("volume create prod/db 20M")?;
+    let mut mount = FileClient::mount(a.cluster.mds_address(), "files")?;
+    mount.create(Call::CreateAndOpen(new_inode(Ino::ROOT, "file", FileType::Regular)))?;
+    a.run("mirror add shop prod/db files --to b --every 2s")?;
+    b.cluster.wait_for_point(MIRROR)?;
+
+    server.process.kill9()?;
+    work(&a, DB, &mut content)?;
+    b.gets(DB, &content)?;
+
+    let _server = b.cluster.start_file_server()?;
+    b.run("mirror promote shop --force")?;
+    wait_calmly("a check", LIMIT, || b.run("fs check files").map(Some)).map(drop)
+}
+
+#[test]
 fn a_dead_host_stops_no_round_and_its_return_frees_the_switchover() -> Result<()> {
     let (mut a, b, line, mut content) = mirrored(["", ""])?;
     line.set_cut(true);
@@ -346,7 +375,7 @@ fn other_names_and_sizes_are_named_at_both_sites_until_they_are_equal() -> Resul
 }
 
 #[test]
-fn a_standby_waits_for_its_tenant_and_for_the_tenant_to_have_its_key() -> Result<()> {
+fn a_standby_needs_its_tenant_and_the_key_of_that_tenant() -> Result<()> {
     let (a, b) = (Site::start("")?, Site::start("")?);
     pair(&a, &b)?;
     a.run("key add main")?;
@@ -354,10 +383,12 @@ fn a_standby_waits_for_its_tenant_and_for_the_tenant_to_have_its_key() -> Result
     a.run("volume create acme/db 20M")?;
     b.take_key(&a)?;
 
-    a.refuses("mirror add shop acme/db --to b --every 2s", "spline tenant add acme")?;
+    let add = "mirror add shop acme/db --to b --every 2s";
+    a.refuses(add, "spline tenant add acme")?;
     b.run("tenant add acme --size 1G")?;
-    a.says("spline tenant set acme --key main")?;
+    a.refuses(add, "spline tenant set acme --key main")?;
     b.run("tenant set acme --key main")?;
+    a.run(add)?;
     b.cluster.wait_for_point(MIRROR)
 }
 

@@ -154,3 +154,37 @@ async fn not_even_force_cuts_a_file_system_whose_server_is_dead() {
     in_use(lab.begin("f@s", true).await.unwrap(), "could lack closed files");
     assert!(lab.get("f").await.unwrap().session.is_some());
 }
+
+#[tokio::test]
+async fn a_mirror_cuts_without_the_server_which_then_gets_no_segment_in_its_old_era() {
+    let lab = Lab::with_file_system().await;
+    let site = pb::SiteRequest {
+        name: "b".into(),
+        addresses: vec!["127.0.0.1:1".into()],
+        fingerprint: Some("0123456789abcdef".repeat(2)),
+        ..Default::default()
+    };
+    pb::sites_client::SitesClient::new(lab.channel.clone()).add(site).await.unwrap();
+    let (server, open) = lab.mount().await;
+    let (name, volumes) = ("m".into(), vec!["f".into()]);
+    let add = pb::AddMirrorRequest { name, volumes, site: "b".into(), every_ms: 0 };
+    pb::mirrors_client::MirrorsClient::new(lab.channel.clone()).add(add).await.unwrap();
+    drop(server);
+
+    let mut work = pb::mirror_work_client::MirrorWorkClient::new(lab.channel.clone());
+    let poll =
+        pb::PollSitesRequest { worker: 1, address: "127.0.0.1:2".into(), ..Default::default() };
+    work.poll(poll.clone()).await.unwrap();
+    let id = work.poll(poll).await.unwrap().into_inner().sites[0].mirrors[0];
+    work.cut(pb::MirrorRef { site: "b".into(), id }).await.unwrap();
+
+    let (volume_id, epoch) = (open.volume_id, open.epoch);
+    let allocate = async || {
+        let request = pb::AllocateSegmentRequest { volume_id, epoch, index: 0 };
+        lab.sessions().allocate_segment(request).await
+    };
+    lab.report(Vec::new(), false).await;
+    let returned = lab.expect(session_of(&open), 3, pb::Hold::None).await;
+    unmet(allocate().await, "has missed a cut");
+    lab.serve(&[returned], allocate()).await.unwrap();
+}
