@@ -4,6 +4,17 @@ use crate::fixture::{Fixture, shell, spline, start_cluster};
 use crate::tiered::TURN_ON;
 use anyhow::{Context, Result, ensure};
 use spline_fault::operator::ensure_refused;
+use std::path::Path;
+
+/// Inverts a byte in the first frame of the only object: ciphertext may have any fixed value
+/// already. The file server may be reading the object, so that keeps its length.
+fn toggle_damage(store: &Path) -> Result<()> {
+    let script = r#"
+        set -- spline1/*/tier-*/?/*; [ $# = 1 ]
+        byte=$(od -An -tu1 -j99 -N1 "$1")
+        printf "\\$(printf %o $((byte ^ 255)))" | dd of="$1" bs=1 seek=99 conv=notrunc"#;
+    shell(store, script)
+}
 
 #[test]
 fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
@@ -17,7 +28,7 @@ fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
     ensure!(begun.status.success() && notice.contains("can not be cloned"), "{begun:?}");
     let usage = fixture.make_cold()?;
     ensure!(usage.cold_bytes > 3 << 20 && usage.objects == 1, "{usage:?}");
-    shell(&store, "prints '' sh -c '! grep -rlF secret-'; cp -a spline1 ../kept")?;
+    shell(&store, "prints '' sh -c '! grep -rlF secret-'")?;
     dir.shell("[ $(($(stat -f -c '%a * %S' $A))) -gt $((1 << 40)) ]; [ $(du -k $A/large | cut -f1) -gt 3000 ]")?;
 
     let (cluster, image) = (&fixture.cluster, dir.local.join("image").display().to_string());
@@ -25,19 +36,20 @@ fn cold_data_is_encrypted_checked_and_brought_back() -> Result<()> {
     ensure_refused(cluster, &["clone", "shared", "copy"], "can not be cloned")?;
     ensure_refused(cluster, &["volume", "save", "shared", &image], "can not be saved")?;
 
-    shell(&store, "printf x | dd of=$(echo spline1/*/tier-*/?/*) bs=1 seek=99 conv=notrunc")?;
+    toggle_damage(&store)?;
     dir.shell("fails 'Input/output error' cat $B/large; cmp small $B/small")?;
     ensure_refused(cluster, &["fs", "check", "shared", "--data"], "/dir/large")?;
     fixture.wait_for_warning("fs check NAME --data")?;
 
-    shell(&store, "cp -a ../kept/. spline1")?;
+    toggle_damage(&store)?;
     let warmed = spline(cluster, "fs warm shared /dir")?;
     ensure!(warmed["files"] == 2 && warmed["fetched_bytes"].as_u64().context("none")? > 0, warmed);
 
     let ended = spline(cluster, "fs tier shared --off")?;
     ensure!(ended["tier"].is_null() || ended["tier"]["mode"] == "off", ended);
     spline(cluster, "backup store rm cold")?;
-    shell(&store, "rm -r spline1")?;
+    // The file server may be deleting the same files.
+    shell(&store, "rm -rf spline1")?;
     dir.shell("cmp large $B/large; cmp small $B/small")?;
     fixture.finish()
 }
