@@ -91,7 +91,10 @@ struct Line {
     needs_listing: bool,
     /// Those who are opening the folder keep this alive.
     opening_since: Weak<Instant>,
+    /// Of the store. A success ends it.
     failure: Option<Failure>,
+    /// Of one object. It outlasts the successes and outages of other downloads.
+    damage: Option<Failure>,
 }
 
 /// The way to the folder. Tasks of the shared runtime use it too.
@@ -143,7 +146,7 @@ impl Folder {
     pub(super) fn note_listing(&self, has_recovered: bool) {
         let mut line = self.line.lock();
         line.needs_listing = false;
-        line.failure.take_if(|it| has_recovered && concerns_one_object(&it.error));
+        line.damage.take_if(|_| has_recovered);
     }
 
     /// For how long requests have been waiting without any progress.
@@ -167,7 +170,8 @@ impl Folder {
     /// Why a download has failed lately.
     pub(super) fn failure(&self) -> Option<Error> {
         let line = self.line.lock();
-        let shown = line.failure.as_ref().filter(|it| it.at.elapsed() < FAILURE_SHOWN_FOR);
+        let mut all = line.failure.iter().chain(&line.damage);
+        let shown = all.find(|it| it.at.elapsed() < FAILURE_SHOWN_FOR);
         shown.map(|failure| failure.error.clone())
     }
 
@@ -260,14 +264,13 @@ impl Folder {
         self.noted(self.read(unit, Urgency::Background).await).map(drop)
     }
 
-    /// Damage stays in the status although other objects can be read.
     fn noted(&self, result: Result<Bytes, Error>) -> Result<Bytes, Error> {
         let mut line = self.line.lock();
         line.needs_listing |= matches!(result, Err(Error::Damaged(_)));
-        let failure = &mut line.failure;
-        match &result {
-            Ok(_) => drop(failure.take_if(|it| !concerns_one_object(&it.error))),
-            Err(error) => *failure = Some(Failure { error: error.clone(), at: Instant::now() }),
+        line.failure =
+            result.as_ref().err().map(|error| Failure { error: error.clone(), at: Instant::now() });
+        if let Some(damage) = line.failure.take_if(|it| concerns_one_object(&it.error)) {
+            line.damage = Some(damage);
         }
         result
     }

@@ -131,6 +131,26 @@ async fn a_damaged_object_fails_only_its_own_reads_and_a_walk_names_its_files() 
 }
 
 #[tokio::test]
+async fn the_warning_of_damage_outlasts_an_outage_of_the_store() {
+    let (server, tier, mut mount, [a, b]) = start().await;
+    let object = tier.objects().remove(0);
+    let mut bytes = std::fs::read(&object).unwrap();
+    bytes[9] ^= 1;
+    std::fs::write(&object, bytes).unwrap();
+    assert_eq!(mount.query(read(a)).await, Err(Errno::Io));
+    server.until_obstacle("lost data").await;
+
+    let (top, away) = (tier.top(), tier.top().with_extension("away"));
+    std::fs::rename(&top, &away).unwrap();
+    mount.send(&ToServer::Query { id: 0, query: read(b) });
+    server.until_obstacle("another disk").await;
+    std::fs::rename(&away, &top).unwrap();
+
+    assert_eq!(mount.answer().await, Ok(Value::Bytes(data(1))));
+    server.until_obstacle("lost data").await;
+}
+
+#[tokio::test]
 async fn a_walk_saves_what_the_volume_has_of_a_missing_object() {
     let (first, tier, _mount, [a, _]) = start().await;
     assert_eq!(first.walk(WalkAction::Warm).await.cold_bytes, 400_000);
