@@ -11,8 +11,10 @@ use spline_admin::backups::BackupStore;
 use spline_admin::states::TaskState;
 use spline_types::VolumeName;
 
+pub(super) const STORE: &str = "store";
+
 pub(super) async fn add_store(calls: &Calls) {
-    let store = BackupStore { name: "store".into(), url: SHARED_DIR.into(), ..Default::default() };
+    let store = BackupStore { name: STORE.into(), url: SHARED_DIR.into(), ..Default::default() };
     calls.persist("add the store", async || calls.mds.add_store(store.clone()).await).await;
 }
 

@@ -1,6 +1,6 @@
 //! What the operator does with the tier of a file system, and expects of its store.
 
-use super::backups::add_store;
+use super::backups::{STORE, add_store};
 use super::calls::Calls;
 use crate::cluster::Role;
 use crate::kernel::{self, HostId};
@@ -24,15 +24,16 @@ const FIRST_FRAME: u64 = 8;
 /// Everything is cold at once.
 pub(super) async fn turn_on(calls: &Calls, name: &VolumeName) {
     add_store(calls).await;
-    let keep = Some(calls.cluster.plan.tier_keep);
-    let change = TierChange { after: Some(Duration::ZERO), keep, ..TierChange::default() };
+    let (store, keep) = (Some(STORE.into()), Some(calls.cluster.plan.tier_keep));
+    let change = TierChange { store, after: Some(Duration::ZERO), keep, take_over: false };
     let set = async || calls.mds.set_tier(name, change.clone()).await;
     calls.persist(&format!("tier {name}"), set).await;
 }
 
 /// No data is evicted until [`turn_on`].
 pub(super) async fn keep_hot(calls: &Calls, name: &VolumeName) {
-    let change = TierChange { after: Some(STAYS_HOT_FOR), ..TierChange::default() };
+    let store = Some(STORE.into());
+    let change = TierChange { store, after: Some(STAYS_HOT_FOR), ..TierChange::default() };
     let set = async || calls.mds.set_tier(name, change.clone()).await;
     calls.persist(&format!("keep {name} hot"), set).await;
 

@@ -43,6 +43,9 @@ pub(crate) async fn change(
 }
 
 /// Begins a tier, or changes its times.
+///
+/// # Errors
+/// `Precondition` if a restored file system has no store of its own, and none is named.
 pub(crate) async fn turn_on(
     context: &Context,
     name: &VolumeName,
@@ -53,6 +56,12 @@ pub(crate) async fn turn_on(
         let volume = target.find(state)?;
         let settings = settings(state, volume, &asked)?;
         let command = match volume.tier().and_then(Tier::backup_layer) {
+            Some(_) if asked.store.is_none() => {
+                return Err(Refusal::precondition(format!(
+                    "the restored file system has no tier of its own; add --store STORE, which \
+                     copies there what cold data is still in its backup: name={name}"
+                )));
+            }
             Some(_) => TierCommand::Copy { settings, now_ms: unix_ms() },
             None => TierCommand::TurnOn { settings, takes_over: asked.takes_over },
         };

@@ -17,6 +17,7 @@ use spline_metadata::command::tasks::TaskCommand;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
 use spline_metadata::record::tasks::RowId;
+use spline_metadata::record::tiers::TierMode;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::limits::SEGMENT_BYTES;
 use spline_types::{BlockSize, Level, OnUnavailable, PoolId, VolumeName, volume_spec};
@@ -142,7 +143,7 @@ impl Tasks {
     /// Returns whether the store took no pin.
     async fn pin_and_clone(
         &self,
-        StoredBackup { address, size, stored_bytes, .. }: &StoredBackup,
+        StoredBackup { address, size, stored_bytes, cold_data, .. }: &StoredBackup,
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<bool, Refusal> {
@@ -165,7 +166,11 @@ impl Tasks {
             // An older worker does not tell, and the stored bytes are compressed.
             let bytes = data_bytes.unwrap_or(*stored_bytes).min(*size);
             if !lazy {
-                self.require_room_to_restore(&clone, bytes)?;
+                let tier = clone.attributes.tier.as_ref();
+                let is_fetched = tier.is_some_and(|tier| tier.mode == TierMode::Leaving);
+                let fetched = cold_data.as_ref().filter(|_| is_fetched);
+                let all_bytes = bytes.max(fetched.map_or(0, |it| it.needed_bytes));
+                self.require_room_to_restore(&clone, all_bytes)?;
             }
 
             clone.layer.segments = segments

@@ -30,6 +30,19 @@ impl Lab {
         self.answering(self.restore("r", lazy), [listing(&[backup(1)]), pinned]).await
     }
 
+    /// Restores a file system of 2 GiB as `r`. Nearly all of its `needed_bytes` are cold.
+    async fn restore_cold(&self, needed_bytes: u64) -> Result<pb::RestoreBackupReply, Status> {
+        let (store, folder) = ("lost".to_owned(), "other/tier-1".to_owned());
+        let tiered = pb::VolumeBackup {
+            kind: "filesystem".into(),
+            cold_data: Some(pb::ColdData { folder: folder.clone(), needed_bytes }),
+            tier: Some(pb::TierSettings { store, folder, after_seconds: 0, keep_seconds: 1 }),
+            ..backup(1)
+        };
+        let pinned = pb::StoreAnswer { data_bytes: Some(GIB / 8), ..listing(&[]) };
+        self.answering(self.restore("r", false), [listing(&[tiered]), pinned]).await
+    }
+
     async fn flatten(&self, force: bool) -> Result<pb::FlattenReply, Status> {
         let request = pb::FlattenRequest { volume: "r".into(), force };
         Ok(self.tasks().flatten(request).await?.into_inner())
@@ -46,6 +59,30 @@ async fn a_restore_that_does_not_fit_makes_no_volume() {
     lab.fill(ALMOST).await;
     refused(lab.restore_gib(false).await, Code::ResourceExhausted, "needs up to 1 GiB");
     assert_eq!(lab.base.get("r").await.unwrap_err(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn a_restore_needs_room_for_the_cold_data_that_it_fetches() {
+    let mut lab = Lab::new().await;
+    lab.fill(ALMOST).await;
+    refused(lab.restore_cold(GIB).await, Code::ResourceExhausted, "needs up to 1 GiB");
+    assert_eq!(lab.base.get("r").await.unwrap_err(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn cold_data_that_stays_in_its_backup_needs_no_room_and_is_copied_only_to_a_named_store() {
+    let mut lab = Lab::new().await;
+    lab.fill(ALMOST).await;
+    lab.restore_cold(3 * GIB).await.unwrap();
+
+    let mut file_systems = FileSystemsClient::new(lab.base.channel.clone());
+    let times =
+        pb::SetTierRequest { name: "r".into(), after_seconds: Some(9), ..Default::default() };
+    unmet(file_systems.set_tier(times.clone()).await, "add --store");
+    assert_eq!(lab.open_tasks().await, ["flatten"]);
+
+    file_systems.set_tier(pb::SetTierRequest { store: "s".into(), ..times }).await.unwrap();
+    assert!(lab.open_tasks().await.iter().any(|kind| kind == "copy_tier"));
 }
 
 #[tokio::test]
