@@ -31,5 +31,6 @@ mod soak {
     mod samba;
     mod suites;
     mod tier;
+    mod tier_backups;
     mod virtio_fs;
 }
