@@ -5,8 +5,10 @@ use crate::cache::{Cache, Leased};
 use crate::handles::Handle;
 use crate::kernel::{Call, Caller, HandleId, Reply, WaitFor};
 use crate::pages::{Opening, Pages};
+use crate::recent_reads::Access;
 use crate::slots::{Operation, Purpose};
 use crate::state::State;
+use crate::zeroed_tails::ZeroedTails;
 use bytes::Bytes;
 use spline_files::limits::{EARLY_WRITE_BYTES_MAX, FILE_BYTES_MAX, MOUNT_REQUESTS_MAX};
 use spline_files::{Change, Errno, Ino, Lock, LockOwner, LockType, Query, Write};
@@ -46,6 +48,7 @@ pub(crate) struct Admission<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) cache: &'a mut Cache,
     pub(crate) pages: &'a mut Pages,
+    pub(crate) zeroed_tails: &'a mut ZeroedTails,
     /// A server is there, and has enough space.
     pub(crate) may_write_early: bool,
     /// Pages that count as valid may not have been dropped yet.
@@ -59,7 +62,7 @@ impl Admission<'_> {
             Call::Interrupt(id) => Ok(Verdict::Interrupt(id)),
             Call::Release(id) => Ok(self.release(id)),
             _ if self.state.registration().is_stale => Err(Errno::Stale),
-            Call::Query { handle, query } => self.query(handle, query),
+            Call::Query { handle, query } => self.query(caller, handle, query),
             Call::Change { change: change @ Change::CreateUnnamed { .. }, .. } => {
                 self.ensure_free_handle()?;
                 Ok(ask_change(None, Purpose::Open, change))
@@ -73,10 +76,15 @@ impl Admission<'_> {
                 self.ensure_free_handle()?;
                 Ok(ask_change(None, Purpose::Open, Change::Create(create)))
             }
-            Call::Write { handle, wait_for, bypasses_pages, write } => {
+            Call::Write { handle, wait_for, bypasses_pages, mut write } => {
                 let State { handles, records, .. } = self.state;
                 handles.update(records, handle, |it| it.bypasses_pages = bypasses_pages);
                 self.pages.note_use(write.ino, handle, !bypasses_pages);
+                // Mapped pages wait for the server, and no program would repeat them.
+                if !bypasses_pages && wait_for != WaitFor::Server {
+                    self.zeroed_tails.shorten(&mut write, caller.thread(), self.now)?;
+                    self.pages.note_write(write.ino, caller.id);
+                }
                 self.write(handle, wait_for, write)
             }
             Call::Lock { handle, ino, lock, waits } => self.lock(handle, ino, lock, waits),
@@ -99,10 +107,17 @@ impl Admission<'_> {
         Ok(())
     }
 
-    fn query(&mut self, handle: Option<HandleId>, query: Query) -> Result<Verdict, Errno> {
+    fn query(
+        &mut self,
+        caller: Caller,
+        handle: Option<HandleId>,
+        query: Query,
+    ) -> Result<Verdict, Errno> {
         handle.map(|id| self.handle(id)).transpose()?;
-        if let (Some(id), Query::Read { ino, .. }) = (handle, &query) {
-            self.pages.note_use(*ino, id, true);
+        if let (Some(id), &Query::Read { ino, offset, length }) = (handle, &query) {
+            let read = Access::new(caller, id, offset, length.into());
+            self.pages.note_use(ino, id, true);
+            self.pages.note_read(ino, read, self.state.handles.sharing(ino));
         }
 
         let cached = |ino| self.cache.get(ino, self.now);

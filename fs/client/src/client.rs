@@ -11,6 +11,7 @@ use crate::refreshes::{self, Refreshes};
 use crate::replies::Replies;
 use crate::slots::{CallSlot, Operation, Purpose, Request};
 use crate::state::State;
+use crate::zeroed_tails::ZeroedTails;
 use spline_files::{
     Answer, Change, ChangeNumber, ChangeRequest, Errno, Hello, Ino, MountId, Origin, Query,
     Subject, Time, ToMount, ToServer, User, Value,
@@ -51,6 +52,7 @@ pub(crate) struct Client<K> {
     pub(crate) is_unmounted: bool,
     cache: Cache,
     pages: Pages,
+    zeroed_tails: ZeroedTails,
     refreshes: Refreshes,
     phase: Phase,
     /// Also if the last answer is too old to tell.
@@ -69,6 +71,7 @@ impl<K: Kernel> Client<K> {
             is_unmounted: false,
             cache: Cache::default(),
             pages: Pages::default(),
+            zeroed_tails: ZeroedTails::default(),
             refreshes: Refreshes::default(),
             phase: Phase::Disconnected,
             is_space_low: true,
@@ -93,20 +96,20 @@ impl<K: Kernel> Client<K> {
     }
 
     fn replies(&mut self, now: Moment) -> Replies<'_> {
-        let Self { state, cache, pages, refreshes, invalidations, kernel, .. } = self;
-        Replies { state, cache, pages, refreshes, invalidations, kernel, now }
+        let Self { state, cache, pages, zeroed_tails, refreshes, invalidations, kernel, .. } = self;
+        Replies { state, cache, pages, zeroed_tails, refreshes, invalidations, kernel, now }
     }
 
-    fn with_refreshes<T>(
-        &mut self,
-        now: Moment,
-        step: impl FnOnce(&mut Refreshes, &mut refreshes::Context) -> T,
-    ) -> T {
+    fn advance_refreshes(&mut self, now: Moment) {
         let Self { refreshes, state, pages, invalidations, kernel, outbox, .. } = self;
-        step(
-            refreshes,
-            &mut refreshes::Context { state, pages, invalidations, kernel, outbox, now },
-        )
+        refreshes.advance(&mut refreshes::Context {
+            state,
+            pages,
+            invalidations,
+            kernel,
+            outbox,
+            now,
+        });
     }
 
     /// Whether a reply or a confirmation waits for the kernel.
@@ -134,14 +137,14 @@ impl<K: Kernel> Client<K> {
     pub(crate) fn take_call(&mut self, caller: Caller, call: Call, time: Time, now: Moment) {
         let may_write_early = self.is_welcomed() && !self.is_space_low;
         let is_invalidating = self.invalidations.are_under_way();
-        let Self { state, cache, pages, .. } = self;
-        match (Admission { state, cache, pages, may_write_early, is_invalidating, now })
-            .judge(caller, call)
-        {
+        let Self { state, cache, pages, zeroed_tails, .. } = self;
+        let admission =
+            Admission { state, cache, pages, zeroed_tails, may_write_early, is_invalidating, now };
+        match admission.judge(caller, call) {
             Err(errno) => self.kernel.reply(caller, Err(errno)),
             Ok(Verdict::Reply(reply)) => self.kernel.reply(caller, Ok(reply)),
             Ok(Verdict::Show(leased)) => {
-                match self.replies(now).show(leased.attributes, leased.until.since(now)) {
+                match self.replies(now).show(caller, leased.attributes, leased.until.since(now)) {
                     Some(reply) => self.kernel.reply(caller, Ok(reply)),
                     None => {
                         let operation = Operation::Query(Query::Attributes(leased.attributes.ino));
@@ -165,9 +168,6 @@ impl<K: Kernel> Client<K> {
     fn ask(&mut self, request: Request, now: Moment) {
         if let Some(link) = request.new_name() {
             self.cache.new_directories.add_name(link);
-        }
-        if let Some(ino) = request.changed_file() {
-            self.pages.note_change(ino, &self.invalidations);
         }
 
         let number = self.state.slots.insert(&mut self.state.records, request);
@@ -237,10 +237,8 @@ impl<K: Kernel> Client<K> {
     pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
         match message {
             ToMount::Answer(answer) => {
-                if !self.with_refreshes(now, |all, cx| all.take_byte(&answer, cx)) {
-                    self.take_answer(answer, now);
-                }
-                self.with_refreshes(now, Refreshes::advance);
+                self.take_answer(answer, now);
+                self.advance_refreshes(now);
             }
             ToMount::Granted(grant) => {
                 self.with_direct_path(now, |path, _, cx| path.take_grant(grant, cx));
@@ -289,7 +287,7 @@ impl<K: Kernel> Client<K> {
         let number = ended.slot;
         if let Some(data) = self.with_direct_path(now, |path, _, cx| path.finish(ended, cx)) {
             self.replies(now).take_result(number, Ok(Value::Bytes(data)));
-            self.with_refreshes(now, Refreshes::advance);
+            self.advance_refreshes(now);
         }
     }
 
@@ -323,9 +321,7 @@ impl<K: Kernel> Client<K> {
             match subject {
                 Subject::Inode(ino) => {
                     self.cache.remove(ino);
-                    if !self.pages.is_shrinking(ino) {
-                        self.kernel.invalidate_attributes(ino);
-                    }
+                    self.pages.invalidate_attributes(ino, &mut self.kernel);
                 }
                 Subject::Name(link) => {
                     self.invalidations.begin(&mut self.kernel, Invalidation::Name(link));
@@ -343,7 +339,7 @@ impl<K: Kernel> Client<K> {
 
     pub(crate) fn confirm_invalidations(&mut self, now: Moment) {
         self.replies(now).release_held();
-        self.with_refreshes(now, Refreshes::advance);
+        self.advance_refreshes(now);
         let may_be_blocked = self.is_unmounted || self.state.slots.may_lock_directory();
         while let Some(id) = self.invalidations.next_due(may_be_blocked, now) {
             self.outbox.push(ToServer::Invalidated { id });

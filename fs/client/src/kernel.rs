@@ -7,6 +7,8 @@ use spline_files::{
     coded,
 };
 use std::io;
+use std::num::NonZeroU32;
+use std::ops::Range;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,7 +20,8 @@ coded! {
         pub id: u64,
         /// Only the [`Kernel`] reads it, to shape the reply.
         pub opcode: u32,
-        /// The same, but for an open it has the flags.
+        /// The same, but an open has its flags here. A lookup, a query of attributes, a read and
+        /// a write have their thread, or 0.
         pub argument: u32,
     }
 }
@@ -29,6 +32,11 @@ impl Caller {
         const O_ACCMODE: u32 = 0o3;
         const O_RDWR: u32 = 0o2;
         self.argument & O_ACCMODE == O_RDWR
+    }
+
+    /// Of a lookup, a query of attributes, a read or a write, if it is known.
+    pub(crate) fn thread(self) -> Option<NonZeroU32> {
+        NonZeroU32::new(self.argument)
     }
 }
 
@@ -90,7 +98,7 @@ pub enum Reply {
         /// The cached pages of the file are still valid.
         keeps_pages: bool,
     },
-    /// So many bytes, which is all.
+    /// So many bytes.
     Written(u32),
     /// As [`Query`] says.
     Bytes(Bytes),
@@ -135,8 +143,10 @@ pub enum Invalidation {
     Pages(Ino),
     /// The same from the page with this offset on.
     PagesFrom { ino: Ino, offset: u64 },
-    /// Stores a file's last byte, which raises a smaller size and leaves the other pages alone.
-    Size { ino: Ino, offset: u64, byte: u8 },
+    /// The same for the pages of these bytes.
+    PagesIn { ino: Ino, range: Range<u64> },
+    /// Raises a smaller size of a file, and leaves its pages alone.
+    Size { ino: Ino, size: u64 },
 }
 
 /// What the kernel has for the client.
@@ -171,6 +181,11 @@ pub trait Kernel {
 
     /// Drops the cached attributes of an inode, at once.
     fn invalidate_attributes(&mut self, ino: Ino);
+
+    /// Whether [`Invalidation::Size`] has an effect.
+    fn can_raise_size(&self) -> bool {
+        true
+    }
 
     /// Begins an invalidation. They take effect in order.
     fn invalidate(&mut self, invalidation: Invalidation);

@@ -27,11 +27,13 @@ mod link;
 mod locator;
 mod new_directories;
 mod pages;
+mod recent_reads;
 mod records;
 mod refreshes;
 mod replies;
 mod slots;
 mod state;
+mod zeroed_tails;
 
 pub use admin::{Admin, AdminError};
 pub use chunkservers::Chunkservers;

@@ -13,6 +13,7 @@
 use crate::handles::Sharing;
 use crate::invalidations::{Invalidations, Position};
 use crate::kernel::{HandleId, Invalidation, Kernel};
+use crate::recent_reads::{Access, RecentReads};
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::{Attributes, FileType, Ino, Mode, User};
 use std::collections::HashMap;
@@ -71,6 +72,8 @@ struct File {
     has_new_permissions: bool,
     /// Another mount has changed it since it was opened, or just before.
     is_shared: bool,
+    /// Another mount has made it shorter, and the kernel may not have taken that size.
+    was_truncated: bool,
     /// It was read or written since its pages were last dropped.
     may_have_pages: bool,
     /// Those pages lack a change.
@@ -79,15 +82,20 @@ struct File {
     is_distrusted: bool,
     /// It was opened for reading and writing, as a shared mapping needs.
     may_be_mapped: bool,
-    /// The kernel has no valid attributes, and may be about to take a smaller size.
+    /// The kernel may be about to take a smaller size.
     is_shrinking: bool,
+    /// The kernel may have valid attributes.
+    has_attributes: bool,
+    reads: RecentReads,
+    /// The call of the last write that a program has made through the pages.
+    last_write: u64,
     /// The handle whose open may still be dropping the pages.
     opener: Option<HandleId>,
     withheld_calls_left: u64,
     /// The last invalidation of a refresh.
     refreshed_at: Position,
-    /// The last one that stores a byte.
-    stored_at: Position,
+    /// The last one that raises the size.
+    raised_at: Position,
 }
 
 impl File {
@@ -102,6 +110,7 @@ impl File {
             may_have_pages: true,
             is_stale: true,
             may_be_mapped: true,
+            has_attributes: true,
             ..Self::default()
         }
     }
@@ -155,7 +164,7 @@ impl Pages {
         if sharing == Sharing::One {
             file.size_min = if is_size_known { attributes.size } else { 0 };
             file.size_max = attributes.size;
-            (file.has_new_permissions, file.is_shared) = (false, false);
+            (file.has_new_permissions, file.is_shared, file.was_truncated) = (false, false, false);
             if !keeps_pages {
                 file.note_dropped();
             }
@@ -171,10 +180,36 @@ impl Pages {
         }
     }
 
-    /// For a change that the kernel has made to its pages, which a refresh under way may undo.
-    pub(crate) fn note_change(&mut self, ino: Ino, invalidations: &Invalidations) {
+    pub(crate) fn note_read(&mut self, ino: Ino, read: Access, sharing: Sharing) {
+        let may_be_written = |it: &&mut File| it.may_be_mapped || sharing == Sharing::Several;
+        if let Some(file) = self.files.get_mut(&ino).filter(may_be_written) {
+            file.reads.add(read);
+        }
+    }
+
+    pub(crate) fn note_write(&mut self, ino: Ino, call: u64) {
         if let Some(file) = self.files.get_mut(&ino) {
-            file.is_stale |= !invalidations.has_finished(file.stored_at);
+            file.last_write = call;
+        }
+    }
+
+    pub(crate) fn is_last_write(&self, ino: Ino, call: u64) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.last_write == call)
+    }
+
+    /// Drops the pages of an answered write, if a read may have filled them with older data.
+    pub(crate) fn drop_overtaken(
+        &mut self,
+        ino: Ino,
+        write: Access,
+        invalidations: &mut Invalidations,
+        kernel: &mut dyn Kernel,
+    ) {
+        if let Some(file) = self.files.get_mut(&ino)
+            && file.reads.may_have_overtaken(&write)
+        {
+            let pages = Invalidation::PagesIn { ino, range: write.range };
+            file.refreshed_at = invalidations.begin(kernel, pages);
         }
     }
 
@@ -188,10 +223,10 @@ impl Pages {
     /// For the reply to a change of attributes, which the kernel never ignores.
     pub(crate) fn note_taken(&mut self, attributes: &Attributes, invalidations: &Invalidations) {
         if let Some(file) = self.files.get_mut(&attributes.ino) {
-            let may_grow = !invalidations.has_finished(file.stored_at);
+            let may_grow = !invalidations.has_finished(file.raised_at);
             file.size_min = attributes.size;
             file.size_max = attributes.size.max(if may_grow { file.size_max } else { 0 });
-            file.has_new_permissions = false;
+            (file.has_new_permissions, file.was_truncated) = (false, false);
             (file.permissions, file.withheld_calls_left) = (Permissions::of(attributes), 0);
         }
     }
@@ -210,6 +245,7 @@ impl Pages {
         let is_misplaced = by == Cause::Append && (!had_size || file.is_shared);
         let is_own =
             by != Cause::NoChange && version == file.version.wrapping_add(1) && !is_misplaced;
+        file.was_truncated |= !is_own && size < file.size;
         (file.version, file.size, file.withheld_calls_left) = (version, size, 0);
         if !is_own {
             file.is_stale |= file.may_have_pages;
@@ -232,6 +268,7 @@ impl Pages {
         attributes: &Attributes,
         sharing: Sharing,
         invalidations: &Invalidations,
+        can_raise_size: bool,
     ) -> Delivery {
         let is_known = sharing != Sharing::Closed || self.files.contains_key(&attributes.ino);
         if !is_known || !attributes.mode.is(FileType::Regular) {
@@ -249,8 +286,12 @@ impl Pages {
             let is_safe = sharing == Sharing::One || (!file.is_stale && size == file.size_min);
             let may_shrink =
                 size < file.size_max && is_safe && invalidations.has_finished(file.refreshed_at);
-            if permissions == file.permissions && !may_shrink {
+            let must_grow = size > file.size_min && !can_raise_size;
+            if permissions == file.permissions && !may_shrink && !must_grow {
                 return Delivery::AfterRefresh;
+            }
+            if must_grow {
+                file.size_min = size;
             }
             if invalidations.has_finished(file.refreshed_at) {
                 file.permissions = permissions;
@@ -265,6 +306,7 @@ impl Pages {
             return Delivery::Withheld;
         }
         (file.permissions, file.withheld_calls_left, file.is_shrinking) = (permissions, 0, false);
+        file.has_attributes = true;
         Delivery::Plain
     }
 
@@ -287,13 +329,20 @@ impl Pages {
         is_wanted && !file.is_shrinking && Permissions::of(attributes) == file.permissions
     }
 
-    /// Whether an invalidation of its attributes has no use, and could cost the kernel its size.
-    pub(crate) fn is_shrinking(&self, ino: Ino) -> bool {
-        self.files.get(&ino).is_some_and(|file| file.is_shrinking)
+    /// For the end of a lease. An invalidation could cost the kernel a smaller size, so it is left
+    /// out if it has no use.
+    pub(crate) fn invalidate_attributes(&mut self, ino: Ino, kernel: &mut dyn Kernel) {
+        if let Some(file) = self.files.get_mut(&ino)
+            && !std::mem::take(&mut file.has_attributes)
+            && file.is_shrinking
+        {
+            return;
+        }
+        kernel.invalidate_attributes(ino);
     }
 
-    pub(crate) fn is_storing(&self, ino: Ino, invalidations: &Invalidations) -> bool {
-        self.files.get(&ino).is_some_and(|file| !invalidations.has_finished(file.stored_at))
+    pub(crate) fn is_raising(&self, ino: Ino, invalidations: &Invalidations) -> bool {
+        self.files.get(&ino).is_some_and(|file| !invalidations.has_finished(file.raised_at))
     }
 
     pub(crate) fn is_stale(&self, ino: Ino) -> bool {
@@ -321,29 +370,13 @@ impl Pages {
         })
     }
 
-    /// Whether the kernel may have a smaller size.
-    pub(crate) fn lacks_size(&self, attributes: &Attributes) -> bool {
-        self.files.get(&attributes.ino).is_some_and(|file| file.size_min < attributes.size)
-    }
-
-    /// Whether its last byte may be newer in a mapping than at the server. A mapping of a file that
-    /// other mounts write has no such promise.
-    pub(crate) fn may_map_last_byte(&self, attributes: &Attributes, has_writer: bool) -> bool {
-        self.files.get(&attributes.ino).is_some_and(|file| {
-            file.may_be_mapped
-                && !file.is_shared
-                && (has_writer || attributes.size <= file.size_max)
-        })
+    pub(crate) fn was_truncated(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.was_truncated)
     }
 
     /// Whether the file has become shorter than in these attributes.
     pub(crate) fn has_shrunk(&self, attributes: &Attributes) -> bool {
         self.files.get(&attributes.ino).is_some_and(|file| file.size < attributes.size)
-    }
-
-    /// The newest that the server has told.
-    pub(crate) fn version(&self, ino: Ino) -> Option<u64> {
-        self.files.get(&ino).map(|file| file.version)
     }
 
     pub(crate) fn refreshed_at(&self, ino: Ino) -> Position {
@@ -362,23 +395,17 @@ impl Pages {
         file.refreshed_at = invalidations.begin(kernel, Invalidation::Pages(attributes.ino));
     }
 
-    /// Gives the kernel the size of these attributes. Without the file's last `byte`, that is left
-    /// to the next reply.
-    pub(crate) fn grow(
+    /// Gives the kernel the size of these attributes, if it may have a smaller one.
+    pub(crate) fn raise_size(
         &mut self,
         &Attributes { ino, size, .. }: &Attributes,
-        byte: Option<u8>,
         invalidations: &mut Invalidations,
         kernel: &mut dyn Kernel,
     ) {
         let Some(file) = self.files.get_mut(&ino).filter(|it| it.size_min < size) else { return };
-        (file.size_min, file.size_max) = (size, file.size_max.max(size));
-        let Some(byte) = byte else { return };
-
-        let offset = size - 1;
-        (file.may_have_pages, file.is_shared) = (true, true);
-        file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, offset, byte });
-        file.stored_at = file.refreshed_at;
+        (file.size_min, file.size_max, file.is_shared) = (size, file.size_max.max(size), true);
+        file.refreshed_at = invalidations.begin(kernel, Invalidation::Size { ino, size });
+        file.raised_at = file.refreshed_at;
     }
 
     /// For a new connection. A server that has died may have overwritten data without raising the

@@ -8,7 +8,7 @@ use crate::kernel::{Invalidation, Kernel, Reply};
 use crate::pages::Pages;
 use crate::slots::{Operation, Request};
 use crate::state::State;
-use spline_files::{Answer, Attributes, ChangeNumber, Ino, Query, ToServer, Value};
+use spline_files::{Attributes, Change, ChangeNumber, Ino, Query, ToServer};
 use spline_process::clock::Moment;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,12 +36,6 @@ enum Step {
     /// For the file's reads up to this slot. Their pages are locked, and an invalidation that waits
     /// for a cold read would hold up those of all other files.
     AwaitsReads(ChangeNumber),
-    /// Only data can raise the kernel's size, so the server is asked for the file's last byte.
-    /// That is of this version, or newer.
-    AwaitsByte {
-        version: Option<u64>,
-        until: Moment,
-    },
     AwaitsKernel {
         position: Position,
         until: Moment,
@@ -64,40 +58,13 @@ impl Refreshes {
         !self.all.is_empty()
     }
 
-    /// Returns false for a seek that has had its write-back.
-    pub(crate) fn begin(&mut self, number: ChangeNumber, goal: Goal, state: &State) -> bool {
-        let step = Step::AwaitsReads(state.slots.last_unanswered());
-        self.all.insert(number, Refresh { goal, step }).is_none()
+    pub(crate) fn has_begun(&self, number: ChangeNumber) -> bool {
+        self.all.contains_key(&number)
     }
 
-    /// Returns whether the answer has a file's last byte, and so is not for the caller.
-    pub(crate) fn take_byte(&mut self, answer: &Answer, cx: &mut Context) -> bool {
-        let number = ChangeNumber(answer.id);
-        let Some(Refresh { goal: Goal::Show(file), step }) = self.all.get_mut(&number) else {
-            return false;
-        };
-
-        let Step::AwaitsByte { version, until } = *step else { return false };
-
-        let byte = match &answer.result {
-            Ok(Value::Bytes(bytes)) if bytes.is_empty() || cx.pages.has_shrunk(file) => {
-                self.all.remove(&number);
-                cx.outbox.extend(cx.state.slots.message(number, cx.now));
-                return true;
-            }
-            // Other readers may have a newer page, which this byte would spoil.
-            Ok(_) if version != cx.pages.version(file.ino) && cx.pages.lacks_size(file) => {
-                *step = cx.ask_for_byte(number, file, until);
-                return true;
-            }
-            Ok(Value::Bytes(bytes)) => bytes.first().copied(),
-            _ => None,
-        };
-        if !cx.is_changing(file.ino) {
-            cx.pages.grow(file, byte, cx.invalidations, cx.kernel);
-        }
-        *step = cx.await_kernel(cx.pages.refreshed_at(file.ino));
-        true
+    pub(crate) fn begin(&mut self, number: ChangeNumber, goal: Goal, state: &State) {
+        let step = Step::AwaitsReads(state.slots.last_unanswered());
+        self.all.insert(number, Refresh { goal, step });
     }
 
     pub(crate) fn advance(&mut self, cx: &mut Context) {
@@ -108,14 +75,13 @@ impl Refreshes {
 }
 
 impl Refresh {
-    /// Returns whether it goes on.
+    /// Returns false when it has replied.
     fn advance(&mut self, number: ChangeNumber, cx: &mut Context) -> bool {
         if let Step::AwaitsReads(last) = self.step {
             self.step = self.begin(number, last, cx).unwrap_or(self.step);
         }
         let is_due = match self.step {
             Step::AwaitsReads(_) | Step::AskedAgain => false,
-            Step::AwaitsByte { until, .. } => until <= cx.now,
             Step::AwaitsKernel { position, until } => {
                 cx.invalidations.has_finished(position) || until <= cx.now
             }
@@ -125,13 +91,9 @@ impl Refresh {
         }
 
         let Goal::Show(attributes) = self.goal else {
-            cx.outbox.extend(cx.state.slots.message(number, cx.now));
-            self.step = Step::AskedAgain;
+            self.step = cx.ask_again(number);
             return true;
         };
-        if let Step::AwaitsByte { .. } = self.step {
-            cx.pages.grow(&attributes, None, cx.invalidations, cx.kernel);
-        }
         if let Some(slot) = cx.state.slots.get(number) {
             let reply = Reply::Attributes { attributes, timeout: Duration::ZERO };
             cx.kernel.reply(slot.request.value.caller, Ok(reply));
@@ -143,6 +105,7 @@ impl Refresh {
     /// `None` while the reads up to `last` are in the way.
     fn begin(&self, number: ChangeNumber, last: ChangeNumber, cx: &mut Context) -> Option<Step> {
         let file = match self.goal {
+            Goal::Show(file) if cx.pages.has_shrunk(&file) => return Some(cx.ask_again(number)),
             Goal::Show(file) => file,
             Goal::WriteBack { ino, .. } if cx.is_reading(ino, last) => return None,
             Goal::WriteBack { ino, offset } => {
@@ -159,24 +122,17 @@ impl Refresh {
             let sharing = cx.state.handles.sharing(file.ino);
             cx.pages.drop_all(&file, sharing, cx.invalidations, cx.kernel);
         }
-        let has_writer =
-            cx.state.handles.of(file.ino).any(|it| it.has_written && !it.bypasses_pages);
-        if cx.pages.may_map_last_byte(&file, has_writer) {
-            cx.pages.grow(&file, None, cx.invalidations, cx.kernel);
+        if cx.kernel.can_raise_size() && !cx.is_setting_attributes(file.ino) {
+            cx.pages.raise_size(&file, cx.invalidations, cx.kernel);
         }
-        if !cx.pages.lacks_size(&file) || cx.is_changing(file.ino) {
-            return Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)));
-        }
-
-        Some(cx.ask_for_byte(number, &file, cx.now + DROP_LIMIT))
+        Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)))
     }
 }
 
 impl Context<'_> {
-    fn ask_for_byte(&mut self, number: ChangeNumber, file: &Attributes, until: Moment) -> Step {
-        let query = Query::Read { ino: file.ino, offset: file.size - 1, length: 1 };
-        self.outbox.push(ToServer::Query { id: number.0, query });
-        Step::AwaitsByte { version: self.pages.version(file.ino), until }
+    fn ask_again(&mut self, number: ChangeNumber) -> Step {
+        self.outbox.extend(self.state.slots.message(number, self.now));
+        Step::AskedAgain
     }
 
     fn await_kernel(&self, position: Position) -> Step {
@@ -188,8 +144,9 @@ impl Context<'_> {
         self.state.slots.unanswered_up_to(last).any(reads)
     }
 
-    /// A byte from the server could then replace a newer one in the kernel's page.
-    fn is_changing(&self, file: Ino) -> bool {
-        self.state.slots.unanswered().any(|request| request.changed_file() == Some(file))
+    /// Its reply brings the size. It would have to wait for invalidations, which its call may block.
+    fn is_setting_attributes(&self, file: Ino) -> bool {
+        let mut changes = self.state.slots.unanswered().filter_map(Request::change);
+        changes.any(|it| matches!(it, Change::SetAttributes { ino, .. } if *ino == file))
     }
 }

@@ -5,22 +5,26 @@
 
 use crate::cache::{Cache, Leased};
 use crate::invalidations::{DROP_LIMIT, Invalidations};
-use crate::kernel::{Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
+use crate::kernel::{Caller, Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
 use crate::pages::{Cause, Delivery, Opening, Pages};
+use crate::recent_reads::Access;
 use crate::refreshes::{Goal, Refreshes};
 use crate::slots::{Operation, Purpose, Request};
 use crate::state::State;
+use crate::zeroed_tails::ZeroedTails;
 use spline_files::{
     Answer, Attributes, Change, ChangeNumber, Entry, Errno, FileType, LeasedInode, LockType, Query,
     Value, Write,
 };
 use spline_process::clock::Moment;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 pub(crate) struct Replies<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) cache: &'a mut Cache,
     pub(crate) pages: &'a mut Pages,
+    pub(crate) zeroed_tails: &'a mut ZeroedTails,
     pub(crate) refreshes: &'a mut Refreshes,
     pub(crate) invalidations: &'a mut Invalidations,
     pub(crate) kernel: &'a mut dyn Kernel,
@@ -31,6 +35,7 @@ impl Replies<'_> {
     pub(crate) fn take_answer(&mut self, answer: Answer) {
         let Some((request, until)) = self.take_leases(&answer) else { return };
         self.update_handles(&request, &answer);
+        self.drop_overtaken(&request);
 
         if request.change().is_some() {
             self.state.slots.store_answer(&mut self.state.records, answer.clone());
@@ -102,9 +107,20 @@ impl Replies<'_> {
     }
 
     /// The reply to a query of attributes, unless that must wait for a refresh.
-    pub(crate) fn show(&mut self, attributes: Attributes, lease: Duration) -> Option<Reply> {
+    pub(crate) fn show(
+        &mut self,
+        caller: Caller,
+        attributes: Attributes,
+        lease: Duration,
+    ) -> Option<Reply> {
         let sharing = self.state.handles.sharing(attributes.ino);
-        let timeout = match self.pages.deliver(&attributes, sharing, self.invalidations) {
+        let can_raise_size = self.kernel.can_raise_size();
+        let delivery = self.pages.deliver(&attributes, sharing, self.invalidations, can_raise_size);
+        if delivery != Delivery::Withheld {
+            self.note_size(&attributes, caller.thread());
+        }
+
+        let timeout = match delivery {
             Delivery::Plain => lease,
             Delivery::Uncached => Duration::ZERO,
             Delivery::Withheld => {
@@ -114,6 +130,13 @@ impl Replies<'_> {
             Delivery::AfterRefresh => return None,
         };
         Some(Reply::Attributes { attributes, timeout })
+    }
+
+    /// For attributes that the kernel may take.
+    fn note_size(&mut self, file: &Attributes, thread: Option<NonZeroU32>) {
+        if self.pages.was_truncated(file.ino) && self.state.handles.is_open(file.ino) {
+            self.zeroed_tails.note(file, thread, self.now);
+        }
     }
 
     /// Whoever gets a lock must find no old page or name. The mtime is not enough for that: the
@@ -126,12 +149,18 @@ impl Replies<'_> {
             self.pages.drop_all(&inode.attributes, sharing, self.invalidations, self.kernel);
         }
 
-        let number = ChangeNumber(answer.id);
-        if self.invalidations.are_under_way() {
-            self.invalidations.reply_later(number, None);
-            self.state.slots.hold_reply(number, true);
+        let must_wait = self.invalidations.are_under_way();
+        if must_wait {
+            self.hold_reply(answer, None);
         }
-        self.invalidations.are_under_way()
+        must_wait
+    }
+
+    /// Until the invalidations that are under way have finished, or until the limit.
+    fn hold_reply(&mut self, answer: &Answer, limit: Option<Moment>) {
+        let number = ChangeNumber(answer.id);
+        self.invalidations.reply_later(number, limit);
+        self.state.slots.hold_reply(number, true);
     }
 
     /// An append bypasses the pages, but the kernel raises the size at its reply. Other handles
@@ -144,22 +173,19 @@ impl Replies<'_> {
             return false;
         }
 
-        let number = ChangeNumber(answer.id);
-        self.invalidations.reply_later(number, Some(self.now + DROP_LIMIT));
-        self.state.slots.hold_reply(number, true);
+        self.hold_reply(answer, Some(self.now + DROP_LIMIT));
         true
     }
 
-    /// The kernel takes the size of this reply at once, so a stored byte must not follow it.
-    fn delays_truncation(&mut self, request: &Request, answer: &Answer) -> bool {
+    /// The kernel takes the size of this reply at once, also after a mere `chmod`, so no
+    /// invalidation may raise the size afterwards.
+    fn delays_new_attributes(&mut self, request: &Request, answer: &Answer) -> bool {
         let Some(Change::SetAttributes { ino, .. }) = request.change() else { return false };
-        if answer.result.is_err() || !self.pages.is_storing(*ino, self.invalidations) {
+        if answer.result.is_err() || !self.pages.is_raising(*ino, self.invalidations) {
             return false;
         }
 
-        let number = ChangeNumber(answer.id);
-        self.invalidations.reply_later(number, Some(self.now + DROP_LIMIT));
-        self.state.slots.hold_reply(number, true);
+        self.hold_reply(answer, Some(self.now + DROP_LIMIT));
         true
     }
 
@@ -177,6 +203,18 @@ impl Replies<'_> {
         let offset = if self.pages.is_stale(ino) { 0 } else { old_size };
         self.invalidations.begin(self.kernel, Invalidation::PagesFrom { ino, offset });
         true
+    }
+
+    /// Only a program's write unlocks its pages early, not that of a mapping.
+    fn drop_overtaken(&mut self, request: &Request) {
+        let Request { caller, handle, purpose, .. } = *request;
+        if let Some(&Change::Write(Write { ino, offset: Some(offset), ref data, .. })) =
+            request.change()
+            && (purpose == Purpose::EarlyWrite || self.pages.is_last_write(ino, caller.id))
+        {
+            let write = Access::new(caller, handle.unwrap_or_default(), offset, data.len() as u64);
+            self.pages.drop_overtaken(ino, write, self.invalidations, self.kernel);
+        }
     }
 
     /// Also if its handle is gone.
@@ -198,8 +236,12 @@ impl Replies<'_> {
         };
 
         let (number, goal) = (ChangeNumber(answer.id), Goal::WriteBack { ino, offset });
-        self.pages.may_be_dirty(ino, offset, self.invalidations)
-            && self.refreshes.begin(number, goal, self.state)
+        let must_wait = self.pages.may_be_dirty(ino, offset, self.invalidations)
+            && !self.refreshes.has_begun(number);
+        if must_wait {
+            self.refreshes.begin(number, goal, self.state);
+        }
+        must_wait
     }
 
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
@@ -285,9 +327,8 @@ impl Replies<'_> {
                 self.kernel.reply(caller, Err(Errno::Interrupted));
             }
             _ if self.delays_lock(request, answer) || self.delays_append(request, answer) => return,
-            _ if self.delays_truncation(request, answer) || self.delays_seek(request, answer) => {
-                return;
-            }
+            _ if self.delays_new_attributes(request, answer) => return,
+            _ if self.delays_seek(request, answer) => return,
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
                 let Some(reply) = self.reply_of(request, answer, lease).transpose() else { return };
@@ -341,7 +382,8 @@ impl Replies<'_> {
             }
             (Operation::Query(Query::Attributes(_)), _) => {
                 let &LeasedInode { attributes, has_lease } = first?;
-                let reply = self.show(attributes, if has_lease { lease } else { Duration::ZERO });
+                let lease = if has_lease { lease } else { Duration::ZERO };
+                let reply = self.show(request.caller, attributes, lease);
                 if reply.is_none() {
                     let number = ChangeNumber(answer.id);
                     self.refreshes.begin(number, Goal::Show(attributes), self.state);
@@ -353,7 +395,7 @@ impl Replies<'_> {
                 Reply::Attributes { attributes: first?.attributes, timeout: Duration::ZERO }
             }
             (Operation::Query(_), Ok(Value::Inode(_))) => {
-                Reply::Found(self.dentry(first?.attributes, timeout))
+                Reply::Found(self.dentry(first?.attributes, request.caller.thread(), timeout))
             }
             (_, Ok(Value::Inode(_))) => {
                 if request.purpose == Purpose::Open {
@@ -395,10 +437,17 @@ impl Replies<'_> {
         })
     }
 
-    fn dentry(&mut self, attributes: Attributes, timeout: Duration) -> Dentry {
+    fn dentry(
+        &mut self,
+        attributes: Attributes,
+        thread: Option<NonZeroU32>,
+        timeout: Duration,
+    ) -> Dentry {
         let sharing = self.state.handles.sharing(attributes.ino);
         if self.pages.withholds_with_name(&attributes, sharing, self.invalidations) {
             self.kernel.invalidate_attributes(attributes.ino);
+        } else {
+            self.note_size(&attributes, thread);
         }
         Dentry { attributes, timeout }
     }
@@ -415,7 +464,7 @@ impl Replies<'_> {
         let lines = entries.zip(&answer.inodes).map(|(entry, inode)| Listed {
             position: entry.position,
             name: entry.name.clone(),
-            found: self.dentry(inode.attributes, timeout),
+            found: self.dentry(inode.attributes, None, timeout),
         });
         Reply::Entries(lines.collect())
     }

@@ -130,6 +130,10 @@ impl CallSlot {
         };
         (self.request.record.bytes + MESSAGE_OVERHEAD_BYTES + answer_bytes).max(REQUEST_WEIGHT_MIN)
     }
+
+    fn change_weight(&self) -> usize {
+        self.request.value.change().map_or(0, |_| self.weight())
+    }
 }
 
 /// A call that waits for a lock.
@@ -145,6 +149,7 @@ pub(crate) struct Slots {
     unanswered: BTreeSet<ChangeNumber>,
     /// Sums over the unanswered requests.
     weight: usize,
+    change_weight: usize,
     early_write_bytes: u64,
     early_writes: BTreeSet<(Ino, ChangeNumber)>,
     /// By the id of the call.
@@ -192,6 +197,7 @@ impl Slots {
         }
 
         self.weight += slot.weight();
+        self.change_weight += slot.change_weight();
         self.unanswered.insert(number);
         self.all.insert(number, slot);
         number
@@ -216,6 +222,7 @@ impl Slots {
             return;
         };
         self.weight -= slot.weight();
+        self.change_weight -= slot.change_weight();
         if let Some(write) = slot.request.value.early_write() {
             self.early_write_bytes -= space_for(write);
             self.early_writes.remove(&(write.ino, number));
@@ -315,6 +322,10 @@ impl Slots {
 
     pub(crate) fn weight(&self) -> usize {
         self.weight
+    }
+
+    pub(crate) fn change_weight(&self) -> usize {
+        self.change_weight
     }
 
     pub(crate) fn unanswered(&self) -> impl ExactSizeIterator<Item = &Request> {

@@ -4,13 +4,16 @@ use crate::handles::Handles;
 use crate::kernel::HandleId;
 use crate::records::{Memory, MemoryError, RecordKind, Records, Stored};
 use crate::slots::Slots;
-use spline_files::limits::{MESSAGE_BYTES_MAX, WINDOW_BYTES};
+use spline_files::limits::{MESSAGE_BYTES_MAX, REQUEST_WEIGHT_MIN, WINDOW_BYTES};
 use spline_files::{ChangeNumber, MountId, Origin, coded};
 use spline_process::clock::Moment;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// New calls may fill so much of the server's window. The rest is for tries of waiting locks.
-const CALLS_WINDOW_BYTES: usize = WINDOW_BYTES / 5 * 2;
+/// New calls and the tries of waiting locks may fill so much of the server's window. The rest is for
+/// the last call, and for the client's own queries.
+const CALLS_WINDOW_BYTES: usize = WINDOW_BYTES / 10 * 9;
+/// Changes run in order, so more of them would only wait. Reads may wait for a slow store.
+const CHANGES_WINDOW_BYTES: usize = WINDOW_BYTES / 5 * 2;
 /// Memory that is kept for each request: for its answer, and a handle.
 const ANSWER_RESERVE_BYTES: usize = 2048;
 
@@ -76,7 +79,8 @@ impl State {
     pub(crate) fn has_room(&self) -> bool {
         let reserve =
             (self.slots.unanswered().len() + self.slots.lock_waits()) * ANSWER_RESERVE_BYTES;
-        self.slots.weight() < CALLS_WINDOW_BYTES
+        self.slots.weight() + self.slots.lock_waits() * REQUEST_WEIGHT_MIN < CALLS_WINDOW_BYTES
+            && self.slots.change_weight() < CHANGES_WINDOW_BYTES
             && self.records.free_bytes() > MESSAGE_BYTES_MAX + reserve
     }
 }

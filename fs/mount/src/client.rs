@@ -1,7 +1,7 @@
 //! `spline-mount serve`: runs `spline-fileclient` on the device and the memfd. SIGTERM ends it, and
 //! the holder then starts the installed build. Must never touch its own mount.
 
-use crate::device::Device;
+use crate::device::{Device, Holder};
 use crate::fuse::Root;
 use crate::holder_link::{HolderLink, UNFINISHED_MAX};
 use crate::memfd::Mapped;
@@ -47,13 +47,15 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
     let (invalidations, queued) = mpsc::channel(UNFINISHED_MAX);
     watch_for_end(Arc::clone(&descriptor), event_sender.clone())?;
     let starter = Starter::new(mount.clone(), Role::Holder, descriptors);
-    let link = tokio::spawn(HolderLink::new(queued, event_sender).run(socket, starter).boxed());
+    let link = HolderLink::new(queued, event_sender);
+    let holder = Holder { invalidations, can_raise_size: link.can_raise_size() };
+    let link = tokio::spawn(link.run(socket, starter).boxed());
 
     let Mount { volume, snapshot, .. } = *mount;
     let target = Target { cluster: mount.cluster.clone(), volume, snapshot };
     let generation_of = descriptors.memfd.has_handle_generation()?.then(|| target.clone());
     let root = Root(Ino(mount.root));
-    let device = Device::new(descriptor, root, generation_of, inbox, outbox, events, invalidations);
+    let device = Device::new(descriptor, root, generation_of, inbox, outbox, events, holder);
 
     let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
     let locator = Locator::new(mds.clone(), target.clone());

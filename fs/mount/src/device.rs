@@ -11,10 +11,17 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::{Instant, SystemTime};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::{Sender, UnboundedReceiver};
+
+/// The device's side of the link to the holder.
+pub(crate) struct Holder {
+    pub(crate) invalidations: Sender<Invalidation>,
+    pub(crate) can_raise_size: Arc<AtomicBool>,
+}
 
 pub(crate) struct Device {
     descriptor: Arc<AsyncFd<OwnedFd>>,
@@ -26,7 +33,7 @@ pub(crate) struct Device {
     outbox: &'static mut [u8],
     /// All but calls.
     events: UnboundedReceiver<Event>,
-    invalidations: Sender<Invalidation>,
+    holder: Holder,
     unfinished: usize,
     /// Invalidations that found the queue full. They count as finished when all others are.
     dropped: usize,
@@ -41,7 +48,7 @@ impl Device {
         mut inbox: Inbox,
         outbox: &'static mut [u8],
         events: UnboundedReceiver<Event>,
-        invalidations: Sender<Invalidation>,
+        holder: Holder,
     ) -> Self {
         // If the last client's call has ended, either that client has answered it, or the kernel
         // has failed it after copying only a part.
@@ -61,7 +68,7 @@ impl Device {
             inbox,
             outbox,
             events,
-            invalidations,
+            holder,
             unfinished: 0,
             dropped: 0,
             polling,
@@ -139,8 +146,12 @@ impl Kernel for Device {
         send(&self.descriptor, fuse::encode_attribute_invalidation(self.outbox, node));
     }
 
+    fn can_raise_size(&self) -> bool {
+        self.holder.can_raise_size.load(Relaxed)
+    }
+
     fn invalidate(&mut self, invalidation: Invalidation) {
-        if self.invalidations.try_send(self.root.for_kernel(invalidation)).is_ok() {
+        if self.holder.invalidations.try_send(self.root.for_kernel(invalidation)).is_ok() {
             self.unfinished += 1;
         } else {
             self.dropped += 1;

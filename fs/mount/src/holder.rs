@@ -2,7 +2,9 @@
 //! invalidations that can block. Must never know: keys, the network, the content of a message.
 //!
 //! The client sends messages of FUSE. The holder answers with the number of those that it has
-//! written since its last answer, as a little-endian u64.
+//! written since its last answer, as a little-endian u64. A message may be shorter than its first
+//! four bytes say, and the kernel then fails to read the rest. Holders that can write those begin
+//! with a [`GREETING`].
 
 use crate::fuse::HEADERS_BYTES_MAX;
 use crate::pair::{Member, Mount, Role, Starter};
@@ -15,6 +17,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Sender, channel};
 
+/// An older client reads only its first 8 bytes, which confirm nothing.
+pub(crate) const GREETING: [u8; 9] = [0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// Most invalidations that wait. One client sends far fewer, but dead clients leave theirs.
 const QUEUED_MAX: u64 = 1 << 16;
 /// So many clients in a row may fail after the unmount, before their changes are given up.
@@ -65,9 +69,7 @@ impl Writer {
         let counter = written.try_clone()?;
         let work = move || {
             for message in messages {
-                // `ENOENT`: the kernel has nothing cached.
-                if let Err(error) = retry_on_intr(|| write(device, &message))
-                    && error != Errno::NOENT
+                if let Err(error) = write_message(device, &message)
                     && !sys::is_unmounted(device)
                 {
                     tracing::warn!(%error, "the kernel refuses an invalidation");
@@ -85,6 +87,7 @@ impl Writer {
 
     /// Returns when the client has died, and all its messages are queued.
     fn serve(&mut self, socket: &OwnedFd) -> io::Result<()> {
+        let _ = retry_on_intr(|| send(socket, &GREETING, SendFlags::NOSIGNAL));
         let mut of_dead_clients = self.queued;
         let mut message = [0; HEADERS_BYTES_MAX];
         loop {
@@ -115,6 +118,21 @@ impl Writer {
                     Err(error) => return Err(error.into()),
                 }
             }
+        }
+    }
+}
+
+fn write_message(device: &OwnedFd, message: &[u8]) -> io::Result<()> {
+    let length = message.first_chunk().map_or(0, |it| u32::from_ne_bytes(*it)) as usize;
+    let missing = length.saturating_sub(message.len());
+    loop {
+        let Err(error) = sys::write_incomplete(device, message, missing) else { return Ok(()) };
+        match Errno::from_io_error(&error) {
+            Some(Errno::INTR) => {}
+            // The kernel has nothing cached.
+            Some(Errno::NOENT) => return Ok(()),
+            Some(Errno::FAULT) if missing > 0 => return Ok(()),
+            _ => return Err(error),
         }
     }
 }

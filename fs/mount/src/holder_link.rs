@@ -2,6 +2,7 @@
 //! `holder.rs` describes the messages. Must not know calls.
 
 use crate::fuse::{self, HEADERS_BYTES_MAX};
+use crate::holder::GREETING;
 use crate::pair::Starter;
 use crate::sys;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
@@ -9,6 +10,8 @@ use spline_fileclient::{Event, Invalidation};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
@@ -20,6 +23,14 @@ pub(crate) struct HolderLink {
     invalidations: Receiver<Invalidation>,
     events: UnboundedSender<Event>,
     unfinished: VecDeque<Invalidation>,
+    /// Whether the holder has greeted. One of release 0.2.0 does not.
+    can_raise_size: Arc<AtomicBool>,
+}
+
+enum FromHolder {
+    Greeting,
+    Written(usize),
+    End,
 }
 
 impl HolderLink {
@@ -27,7 +38,11 @@ impl HolderLink {
         invalidations: Receiver<Invalidation>,
         events: UnboundedSender<Event>,
     ) -> Self {
-        Self { invalidations, events, unfinished: VecDeque::new() }
+        Self { invalidations, events, unfinished: VecDeque::new(), can_raise_size: Arc::default() }
+    }
+
+    pub(crate) fn can_raise_size(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.can_raise_size)
     }
 
     /// Ends only with an error of the system. The client must end then, because a holder that
@@ -54,7 +69,7 @@ impl HolderLink {
     /// Returns when the holder has died.
     async fn exchange(&mut self, socket: OwnedFd) -> io::Result<()> {
         let socket = sys::register(socket, Interest::READABLE | Interest::WRITABLE)?;
-        let mut sent = 0;
+        let (mut sent, mut has_greeted) = (0, false);
         loop {
             let has_room = self.unfinished.len() < UNFINISHED_MAX;
             tokio::select! {
@@ -65,8 +80,16 @@ impl HolderLink {
                     result?;
                     sent += 1;
                 }
-                count = socket.async_io(Interest::READABLE, receive_count) => {
-                    let Some(count) = count? else { return Ok(()) };
+                message = socket.async_io(Interest::READABLE, receive) => {
+                    let count = match message? {
+                        FromHolder::Greeting => {
+                            has_greeted = true;
+                            0
+                        }
+                        FromHolder::Written(count) => count,
+                        FromHolder::End => return Ok(()),
+                    };
+                    self.can_raise_size.store(has_greeted, Relaxed);
                     for _ in self.unfinished.drain(..count.min(sent)) {
                         sent -= 1;
                         let _ = self.events.send(Event::Invalidated);
@@ -89,8 +112,13 @@ async fn pass_on(
     Some(socket.async_io(Interest::WRITABLE, write).await)
 }
 
-fn receive_count(socket: &OwnedFd) -> io::Result<Option<usize>> {
-    let mut count = [0; _];
-    let (length, _) = recv(socket, &mut count, RecvFlags::DONTWAIT)?;
-    Ok((length > 0).then_some(u64::from_le_bytes(count) as usize))
+fn receive(socket: &OwnedFd) -> io::Result<FromHolder> {
+    let mut message = [0; GREETING.len()];
+    let (length, _) = recv(socket, &mut message, RecvFlags::DONTWAIT)?;
+    let [count @ .., _] = message;
+    Ok(match length {
+        0 => FromHolder::End,
+        _ if length == GREETING.len() => FromHolder::Greeting,
+        _ => FromHolder::Written(u64::from_le_bytes(count) as usize),
+    })
 }

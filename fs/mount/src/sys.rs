@@ -49,6 +49,18 @@ pub(crate) fn is_unmounted(device: impl AsFd) -> bool {
     poll(&mut [PollFd::new(&device, PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
 }
 
+/// Writes `bytes`, and then `missing` more that cannot be read. Copying those gives `EFAULT`.
+pub(crate) fn write_incomplete(file: impl AsFd, bytes: &[u8], missing: usize) -> io::Result<()> {
+    let parts = [
+        libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() },
+        libc::iovec { iov_base: std::ptr::null_mut(), iov_len: missing },
+    ];
+    // SAFETY: the kernel only reads the parts, and checks their addresses.
+    let written =
+        unsafe { libc::writev(file.as_fd().as_raw_fd(), parts.as_ptr(), parts.len() as c_int) };
+    checked(written as i64)
+}
+
 /// Unlike with `SIG_IGN`, children do not inherit this.
 pub(crate) fn ignore_sigterm() {
     extern "C" fn ignore(_: c_int) {}

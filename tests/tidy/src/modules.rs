@@ -35,8 +35,8 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "fs/client/src/",
         "admin event_loop link locator client direct_path admission replies refreshes state slots \
-         pages handles invalidations cache extent_cache grants chunkservers new_directories \
-         records kernel",
+         pages recent_reads zeroed_tails handles invalidations cache extent_cache grants \
+         chunkservers new_directories records kernel",
     ),
     (
         "fs/server/src/",

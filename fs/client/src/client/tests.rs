@@ -6,6 +6,7 @@ use super::*;
 use crate::invalidations::{BLOCKED_LIMIT, DROP_LIMIT};
 use crate::kernel::{Event, HandleId, Reply, WaitFor};
 use crate::records::Memory;
+use spline_files::limits::{IO_BYTES_MAX, WINDOW_BYTES};
 use spline_files::{
     Answer, Attributes, Create, FileType, IfExists, LeasedInode, Link, Lock, LockFamily, LockOwner,
     LockType, Mode, Name, Query, Value, Write,
@@ -25,6 +26,7 @@ struct PlayedKernel {
     replies: BTreeMap<u64, Result<Reply, Errno>>,
     invalidations: Vec<Invalidation>,
     invalidated_attributes: usize,
+    has_old_holder: bool,
 }
 
 impl Kernel for PlayedKernel {
@@ -44,6 +46,10 @@ impl Kernel for PlayedKernel {
 
     fn invalidate_attributes(&mut self, _: Ino) {
         self.invalidated_attributes += 1;
+    }
+
+    fn can_raise_size(&self) -> bool {
+        !self.has_old_holder
     }
 
     fn invalidate(&mut self, invalidation: Invalidation) {
@@ -75,8 +81,12 @@ impl Client<PlayedKernel> {
     }
 
     fn call(&mut self, call: Call) -> u64 {
+        self.call_as(0, call)
+    }
+
+    fn call_as(&mut self, thread: u32, call: Call) -> u64 {
         self.kernel.last_call += 1;
-        let caller = Caller { id: self.kernel.last_call, opcode: 0, argument: 0 };
+        let caller = Caller { id: self.kernel.last_call, opcode: 0, argument: thread };
         self.take_call(caller, call, Time::default(), Moment::now());
         caller.id
     }
@@ -348,4 +358,17 @@ fn a_mount_knows_the_missing_names_of_its_new_directory_until_its_lease_is_inter
         client.create(link("c"), FileType::Fifo, HOUR);
         assert!(!client.knows_as_missing("z"));
     }
+}
+
+#[test]
+fn waiting_reads_leave_room_for_other_calls_but_stay_within_the_window() {
+    let mut client = Client::start(Arc::new(Vec::from_iter((0..1 << 20).map(|_| 0.into()))));
+    let handle = Some(client.open());
+    let query = Query::Read { ino: FILE, offset: 0, length: IO_BYTES_MAX as u32 };
+    while client.state.has_room() {
+        client.call(Call::Query { handle, query: query.clone() });
+    }
+
+    let weight = client.state.slots.weight();
+    assert!((WINDOW_BYTES / 4 * 3..WINDOW_BYTES).contains(&weight), "{weight}");
 }

@@ -11,6 +11,8 @@ pub(super) struct Header {
     pub(super) id: u64,
     pub(super) ino: Ino,
     pub(super) user: User,
+    /// 0 if it lies outside the mount's namespace of processes.
+    pub(super) thread: u32,
 }
 
 /// The rest of a request.
@@ -20,8 +22,8 @@ impl Fields<'_> {
     pub(super) fn header(&mut self) -> Result<Header, Errno> {
         let [_length, opcode] = self.u32s()?;
         let [id, node] = self.u64s()?;
-        let [uid, gid, _pid, _padding] = self.u32s()?;
-        Ok(Header { opcode, id, ino: Ino(node), user: User { uid, gid } })
+        let [uid, gid, thread, _padding] = self.u32s()?;
+        Ok(Header { opcode, id, ino: Ino(node), user: User { uid, gid }, thread })
     }
 
     pub(super) fn u32s<const N: usize>(&mut self) -> Result<[u32; N], Errno> {

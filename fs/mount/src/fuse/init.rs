@@ -39,8 +39,8 @@ const REQUIRED: u64 = (ASYNC_READ | ASYNC_DIO | BIG_WRITES | MAX_PAGES)
     | (EXPORT_SUPPORT | INIT_EXT);
 
 /// Most background calls under way. Nearly all reads through the page cache count, so a hot read
-/// waits if cold ones take all places. With more, reads of 128 KiB would fill the client's window
-/// of 16 MiB, and then every call waits.
+/// waits if cold ones take all places. With more, reads of 256 KiB could fill the client's window,
+/// and then every call waits.
 const BACKGROUND_MAX: u16 = 120;
 /// With so many of them the kernel reads ahead only for a process that waits.
 const CONGESTED: u16 = 48;

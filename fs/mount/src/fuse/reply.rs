@@ -71,11 +71,19 @@ pub fn encode_invalidation<'a>(buffer: &'a mut [u8], invalidation: &Invalidation
         Invalidation::PagesFrom { ino, offset } => {
             message(buffer, 0, NOTIFY_INVAL_INODE, |out| put_u64s(out, [ino.0, *offset, 0]))
         }
-        Invalidation::Size { ino, offset, byte } => message(buffer, 0, NOTIFY_STORE, |out| {
-            put_u64s(out, [ino.0, *offset]);
-            put_u32s(out, [size_of_val(byte) as u32, 0]);
-            out.put_u8(*byte);
+        Invalidation::PagesIn { ino, range } => message(buffer, 0, NOTIFY_INVAL_INODE, |out| {
+            put_u64s(out, [ino.0, range.start, range.end - range.start]);
         }),
+        // Only a store raises the size. Its byte could replace that of a write or a mapping, so it
+        // is left out: the kernel raises the size before it fails to copy the byte.
+        Invalidation::Size { ino, size } => {
+            let whole = message(buffer, 0, NOTIFY_STORE, |out| {
+                put_u64s(out, [ino.0, size.saturating_sub(1)]);
+                put_u32s(out, [1, 0]);
+                out.put_u8(0);
+            });
+            &whole[..whole.len() - 1]
+        }
         Invalidation::Name(link) => message(buffer, 0, NOTIFY_INVAL_ENTRY, |out| {
             out.put_u64_ne(link.directory.0);
             put_u32s(out, [link.name.bytes().len() as u32, 0]);

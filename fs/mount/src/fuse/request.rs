@@ -1,7 +1,8 @@
 //! Translates the kernel's requests to the client's calls.
 //!
-//! A caller's `argument` has the flags of an open, or the room for an xattr or a listing. Slots
-//! keep it, so its meaning belongs to the memfd's version.
+//! A caller's `argument` has the flags of an open, the room for an xattr or a listing, or the thread
+//! of a lookup, a query of attributes, a read or a write. Slots keep it, so its meaning belongs to
+//! the memfd's version.
 
 use super::fields::{Fields, Header};
 use super::opcode::*;
@@ -66,7 +67,9 @@ pub fn decode(request: &[u8], root: Root, now: fn() -> Time) -> Request {
     }
 
     let header = Header { ino: root.inode_of(header.ino), ..header };
-    let mut decoder = Decoder { header, fields, root, argument: 0 };
+    let argument =
+        if matches!(opcode, LOOKUP | GETATTR | READ | WRITE) { header.thread } else { 0 };
+    let mut decoder = Decoder { header, fields, root, argument };
     match decoder.call(now) {
         Ok(Some(call)) => Request::Call(Caller { id, opcode, argument: decoder.argument }, call),
         Ok(None) => Request::Refused { id, errno: libc::ENOSYS },

@@ -115,8 +115,10 @@ fn invalidations_and_the_probe() {
     assert_eq!(pages, bytes("4:28 4:2 8:0 8:5 8:0 8:0"));
     let tail = Invalidation::PagesFrom { ino: Ino(5), offset: 3 };
     assert_eq!(fuse::encode_invalidation(buffer, &tail), bytes("4:28 4:2 8:0 8:5 8:3 8:0"));
-    let size = Invalidation::Size { ino: Ino(5), offset: 3, byte: b'z' };
-    assert_eq!(fuse::encode_invalidation(buffer, &size), bytes("4:29 4:4 8:0 8:5 8:3 4:1 4:0 z"));
+    let range = Invalidation::PagesIn { ino: Ino(5), range: 3..7 };
+    assert_eq!(fuse::encode_invalidation(buffer, &range), bytes("4:28 4:2 8:0 8:5 8:3 8:4"));
+    let size = Invalidation::Size { ino: Ino(5), size: 4 };
+    assert_eq!(fuse::encode_invalidation(buffer, &size), bytes("4:29 4:4 8:0 8:5 8:3 4:1 4:0"));
     let name = fuse::encode_invalidation(buffer, &Invalidation::Name(link(5, "ab")));
     assert_eq!(name, bytes("4:23 4:3 8:0 8:5 4:2 4:0 ab\0"));
     assert_eq!(fuse::encode_probe(buffer, 2), bytes("4:10 4:0 8:3"));

@@ -52,7 +52,7 @@ fn queries() {
     check(1, "a\0", query(Query::Lookup(link(5, "a"))));
     check(1, ".\0", query(Query::Attributes(INO)));
     check(1, "..\0", query(Query::List { directory: INO, after: 0, count: 2 }));
-    check(3, "", query(Query::Attributes(INO)));
+    assert_eq!(check(3, "", query(Query::Attributes(INO))), 8, "its thread");
     check(5, "", query(Query::Target(INO)));
     check(17, "", query(Query::Usage(INO)));
     assert_eq!(check(22, "4:3 4:0 a\0", query(Query::Xattr { ino: INO, name: "a".into() })), 3);

@@ -101,7 +101,8 @@ impl Fuse {
 
     pub(super) fn submit(&mut self, call: Call) -> oneshot::Receiver<Outcome> {
         self.last_id = self.next_id();
-        let caller = Caller { id: self.last_id, opcode: 0, argument: 0 };
+        // As if of one thread: this kernel zeroes no page under a write.
+        let caller = Caller { id: self.last_id, opcode: 0, argument: 1 };
         let (outcome, receiver) = oneshot::channel();
         self.unread.push_back(Event::Call(caller, call.clone()));
         self.pending.insert(caller.id, Pending { call, is_overtaken: false, outcome });

@@ -5,8 +5,6 @@ use crate::handles::Sharing;
 use spline_files::{AttributeChanges, Entry};
 use std::time::Duration;
 
-const LAST_BYTE: u8 = b'z';
-
 /// A mount and the state of the file at its server.
 struct Scene {
     client: Client<PlayedKernel>,
@@ -38,9 +36,7 @@ impl Scene {
     fn serve(&mut self) {
         while !self.client.outbox.is_empty() {
             let (id, value) = match self.client.outbox.remove(0) {
-                ToServer::Query { id, query: Query::Read { .. } } => {
-                    (id, Value::Bytes(vec![LAST_BYTE].into()))
-                }
+                ToServer::Query { id, query: Query::Read { .. } } => (id, Value::Bytes("z".into())),
                 ToServer::Query { id, query: Query::Seek { offset, .. } } => {
                     (id, Value::Offset(if self.file.version == 0 { offset + 1 } else { offset }))
                 }
@@ -85,7 +81,7 @@ fn all_readers_of_a_file_that_has_grown_wait_for_its_pages_and_then_its_size() {
     assert_eq!(scene.client.kernel.invalidated_attributes, 1, "a name brings no size");
 
     let calls = [(); 2].map(|()| scene.ask(Query::Attributes(FILE)));
-    let size = Invalidation::Size { ino: FILE, offset: 19, byte: LAST_BYTE };
+    let size = Invalidation::Size { ino: FILE, size: 20 };
     assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
     scene.finish_invalidation();
     assert_eq!(calls.map(|call| scene.may_cache(call)), [None; 2]);
@@ -156,12 +152,76 @@ fn the_mtime_of_an_own_write_is_withheld_while_the_pages_are_worth_it() {
 }
 
 #[test]
-fn no_byte_is_stored_into_a_file_that_only_this_mount_may_map() {
+fn with_an_older_holder_the_reply_brings_the_larger_size() {
     let mut scene = Scene::with_size(10);
-    scene.client.pages.note_short_read(FILE, 0);
+    scene.client.kernel.has_old_holder = true;
+    scene.change(20);
     let call = scene.ask(Query::Attributes(FILE));
     assert_eq!(scene.may_cache(call), Some(false));
     assert_eq!(scene.client.kernel.invalidations, []);
+
+    scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE)]);
+}
+
+#[test]
+fn a_write_ends_before_a_page_that_a_smaller_size_may_have_zeroed() {
+    const READER: u32 = 5;
+    const WRITER: u32 = 6;
+    let written = |size, thread, offset: u64, byte| {
+        let mut scene = Scene::with_size(9000);
+        scene.change(size);
+        scene.client.call_as(READER, Call::Query { handle: None, query: Query::Attributes(FILE) });
+        scene.serve();
+
+        let data = Vec::from_iter((offset..12_000).map(|at| if at < size { 1 } else { byte }));
+        let write =
+            Write { ino: FILE, offset: Some(offset), clears_setuid: false, data: data.into() };
+        let (handle, wait_for) = (scene.handle, WaitFor::Slot);
+        let write = Call::Write { handle, wait_for, bypasses_pages: false, write };
+        [(); 2].map(|()| {
+            let call = scene.client.call_as(thread, write.clone());
+            scene.serve();
+            scene.client.kernel.replies[&call].clone()
+        })
+    };
+
+    let whole = |offset: u32| Ok(Reply::Written(12_000 - offset));
+    assert_eq!(written(5000, WRITER, 96, 0), [Ok(Reply::Written(4000)), whole(96)]);
+    assert_eq!(written(5000, WRITER, 6000, 0), [Err(Errno::Interrupted), whole(6000)]);
+    for (size, thread, byte) in
+        [(5000, READER, 0), (5000, WRITER, 2), (4096, WRITER, 0), (9500, WRITER, 0)]
+    {
+        assert_eq!(written(size, thread, 96, byte)[0], whole(96), "{size} {thread} {byte}");
+    }
+    assert_eq!(written(5000, WRITER, 8192, 0)[0], whole(8192));
+}
+
+#[test]
+fn a_write_drops_the_pages_that_another_thread_has_read_since_the_write_before() {
+    const WRITER: u32 = 6;
+    let dropped = |reader, offset| {
+        let mut scene = Scene::with_size(10_000);
+        let handle = scene.handle;
+        let query = Query::Read { ino: FILE, offset, length: 4096 };
+        scene.client.call_as(reader, Call::Query { handle: Some(handle), query });
+        for _ in 0..2 {
+            let write =
+                Write { ino: FILE, offset: Some(5000), clears_setuid: false, data: "a".into() };
+            let wait_for = WaitFor::Slot;
+            scene
+                .client
+                .call_as(WRITER, Call::Write { handle, wait_for, bypasses_pages: false, write });
+            scene.serve();
+        }
+
+        let call = scene.ask(Query::Attributes(FILE));
+        assert_eq!(scene.may_cache(call).is_some(), scene.client.kernel.invalidations.is_empty());
+        scene.client.kernel.invalidations
+    };
+    assert_eq!(dropped(5, 4096), [Invalidation::PagesIn { ino: FILE, range: 4096..8192 }]);
+    assert_eq!(dropped(5, 8192), []);
+    assert_eq!(dropped(WRITER, 4096), []);
 }
 
 #[test]
@@ -188,7 +248,7 @@ fn an_append_to_a_shared_file_may_leave_the_kernel_with_a_smaller_size() {
     scene.client.write(scene.handle, None);
     scene.serve();
     scene.ask(Query::Attributes(FILE));
-    let size = Invalidation::Size { ino: FILE, offset: 23, byte: LAST_BYTE };
+    let size = Invalidation::Size { ino: FILE, size: 24 };
     assert_eq!(scene.client.kernel.invalidations.last(), Some(&size));
 }
 
@@ -205,12 +265,12 @@ fn the_next_client_gives_readers_the_size_beside_a_handle_that_appends() {
     let mut scene = Scene { client: Client::start(memory), file, handle };
     scene.client.kernel.last_call = client.kernel.last_call;
     scene.ask(Query::Attributes(FILE));
-    let size = Invalidation::Size { ino: FILE, offset: 9, byte: LAST_BYTE };
+    let size = Invalidation::Size { ino: FILE, size: 10 };
     assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
 }
 
 #[test]
-fn a_truncation_returns_after_the_byte_that_would_raise_the_size_again() {
+fn a_truncation_returns_after_the_invalidation_that_would_raise_the_size_again() {
     let mut scene = Scene::with_size(10);
     scene.change(20);
     scene.ask(Query::Attributes(FILE));
@@ -235,24 +295,19 @@ fn a_seek_waits_also_for_pages_that_are_being_dropped() {
 }
 
 #[test]
-fn a_byte_that_may_be_older_than_the_pages_is_asked_for_again() {
+fn a_refresh_that_has_waited_raises_no_size_that_is_out_of_date() {
     let mut scene = Scene::with_size(10);
+    let query = Query::Read { ino: FILE, offset: 0, length: 1 };
+    scene.client.call(Call::Query { handle: Some(scene.handle), query });
+    let cold_read = std::mem::take(&mut scene.client.outbox);
     scene.change(20);
-    let call = scene.client.call(Call::Query { handle: None, query: Query::Attributes(FILE) });
-    let Some(ToServer::Query { id, .. }) = scene.client.outbox.pop() else { panic!("not sent") };
-    let inodes = vec![LeasedInode { attributes: scene.file, has_lease: false }];
-    let answer = Answer { inodes, ..Answer::bare(id, Ok(Value::Inode(FILE))) };
-    scene.client.take_message(ToMount::Answer(answer), Moment::now());
-    scene.client.outbox.clear();
+    scene.ask(Query::Attributes(FILE));
 
-    scene.change(20);
-    scene.ask(Query::Lookup(link("a")));
-    let old_byte = Answer::bare(id, Ok(Value::Bytes("a".into())));
-    scene.client.take_message(ToMount::Answer(old_byte), Moment::now());
+    scene.change(15);
+    scene.client.outbox = cold_read;
     scene.serve();
-    let size = Invalidation::Size { ino: FILE, offset: 19, byte: LAST_BYTE };
+    let size = Invalidation::Size { ino: FILE, size: 15 };
     assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
-    assert_eq!(scene.may_cache(call), None);
 }
 
 #[test]

@@ -180,8 +180,7 @@ impl Recorder {
     pub(super) fn write(&mut self, file: &OpenFile, span: Span) -> Result<()> {
         let tag = self.next_tag();
         let (data, begin) = (vec![tag as u8; span.length() as usize], Moment::now());
-        let written = file.file.write_at(&data, span.start).context("pwrite")?;
-        ensure!(written == data.len(), "pwrite is short: {span:?} written={written}");
+        file.file.write_all_at(&data, span.start).context("pwrite")?;
         self.note_file(begin, file, FileOp::Write { span, tag });
         Ok(())
     }

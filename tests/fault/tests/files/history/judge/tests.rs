@@ -174,6 +174,32 @@ fn a_descriptor_may_miss_growth_only_during_a_local_write() {
 }
 
 #[test]
+fn a_truncation_can_fall_between_the_pages_of_another_mounts_write() {
+    let zeros_after = |writer, start| {
+        let writing = History::default().file(writer, write(start, 4, 1));
+        let cut = writing.meanwhile().file(B, Truncate(0)).file(writer, Close);
+        cut.file(C, read(start, &[0, 0, 1, 1]))
+    };
+    zeros_after(A, 4094).is_right();
+    zeros_after(A, 100).breaks(&[Rule::Zeros]);
+    zeros_after(B2, 4094).breaks(&[Rule::Zeros]);
+
+    let later = History::default().file(B, Truncate(0)).file(A, write(4094, 4, 1)).file(A, Close);
+    later.file(C, read(4094, &[0, 0, 1, 1])).breaks(&[Rule::Zeros]);
+}
+
+#[test]
+fn only_a_read_beside_another_descriptor_may_give_zeros_behind_a_truncation() {
+    let cut = written().file(B, Size(2)).file(A, Truncate(1));
+    cut.file(B, read(0, &[1, 0])).breaks(&[Rule::Zeros]);
+
+    let shared = cut.file(B2, Size(1));
+    shared.file(B, read(0, &[1, 0])).is_right();
+    shared.file(B, read(0, &[1, 1])).breaks(&[Rule::Data]);
+    shared.file(B, Size(2)).breaks(&[Rule::Size]);
+}
+
+#[test]
 fn the_next_holder_of_a_lock_sees_the_write_before_the_unlock_returns() {
     let mut history = written().file(A, lock(false, true, 0, true)).file(A, write(0, 2, 2));
     history = history.file(A, Unlock);
