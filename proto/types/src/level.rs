@@ -49,6 +49,9 @@ impl Level {
     pub const HANDLE_GENERATIONS: Self = Self::SPACE;
     /// The answer to a mount's change may overtake that to an earlier one.
     pub const OVERTAKING: Self = Self::SPACE;
+    /// A mirror cuts a file system without its server. An older leader would then give that server
+    /// new segments in its old era, and no round would send what it writes there.
+    pub const UNSERVED_CUTS: Self = Self::SPACE;
     /// A store in a directory may get a new path.
     pub const STORE_PATHS: Self = Self::SPACE;
     /// This build's own.

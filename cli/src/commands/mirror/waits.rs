@@ -76,7 +76,13 @@ pub(super) async fn until_paired(client: &MdsClient, name: &str, is_new: bool) -
             client.remove_mirror(name).await.with_context(|| {
                 format!("{}; end the mirror with spline mirror rm {name}", mirror.problem)
             })?;
-            bail!("the mirror is not added: {}", mirror.problem);
+            // An older build, or one that has failed halfway, keeps its side.
+            bail!(
+                "the mirror is not added: {}; if site {} lists a new standby without a recovery \
+                 point, remove that mirror there before you try again",
+                mirror.problem,
+                mirror.site
+            );
         }
         if is_refused || watch.begun.elapsed() > ANSWER_LIMIT {
             bail!(

@@ -18,7 +18,7 @@ use spline_metadata::record::mirrors::Role;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_metadata::{MetaState, named};
-use spline_types::{ChunkserverId, CopysetId, SnapshotName, VolumeId, VolumeName};
+use spline_types::{ChunkserverId, CopysetId, Level, SnapshotName, VolumeId, VolumeName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -365,6 +365,10 @@ impl Snapshots {
     ) -> Result<(), Refusal> {
         self.context.metrics.snapshots.attempt("silent");
         self.context.meta_log.peek(|state| {
+            if state.level() < Level::UNSERVED_CUTS {
+                ensure_no_file_system(state, silent)?;
+            }
+
             // Its gateway may have segments that the rows lack.
             let mut volumes = silent.iter().filter_map(|part| state.volume(part.id.volume));
             volumes.find(|it| state.is_unheard(it)).map(unheard).map_or(Ok(()), Err)

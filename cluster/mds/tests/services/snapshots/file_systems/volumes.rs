@@ -155,9 +155,8 @@ async fn not_even_force_cuts_a_file_system_whose_server_is_dead() {
     assert!(lab.get("f").await.unwrap().session.is_some());
 }
 
-#[tokio::test]
-async fn a_mirror_cuts_without_the_server_which_then_gets_no_segment_in_its_old_era() {
-    let lab = Lab::with_file_system().await;
+/// Mirrors `f`, and cuts a round after its server has died.
+async fn cut_unserved(lab: &Lab) -> Result<pb::FileSystemReport, Status> {
     let site = pb::SiteRequest {
         name: "b".into(),
         addresses: vec!["127.0.0.1:1".into()],
@@ -176,7 +175,29 @@ async fn a_mirror_cuts_without_the_server_which_then_gets_no_segment_in_its_old_
         pb::PollSitesRequest { worker: 1, address: "127.0.0.1:2".into(), ..Default::default() };
     work.poll(poll.clone()).await.unwrap();
     let id = work.poll(poll).await.unwrap().into_inner().sites[0].mirrors[0];
-    work.cut(pb::MirrorRef { site: "b".into(), id }).await.unwrap();
+    work.cut(pb::MirrorRef { site: "b".into(), id }).await?;
+    Ok(open)
+}
+
+#[tokio::test]
+async fn a_mirror_needs_the_server_while_an_older_build_may_lead() {
+    let lab = Lab::start(tempfile::tempdir().unwrap(), LONG).await;
+    lab.cluster().register(registration("s", 7001, "z")).await.unwrap();
+    lab.report(Vec::new(), false).await;
+    let (newest_level, level) = (Level::newest().get(), Level::MIRRORS.get());
+    let heard = pb::HeartbeatRequest { newest_level, level, ..heartbeat_of(1, 7001) };
+    assert_eq!(lab.cluster().heartbeat(heard).await.unwrap().into_inner().level, level);
+    lab.report(Vec::new(), false).await;
+    lab.volumes().create(new_file_system("f")).await.unwrap();
+
+    let refusal = cut_unserved(&lab).await.unwrap_err();
+    assert!(refusal.message().contains("is open but not served"), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_mirror_cuts_without_the_server_which_then_gets_no_segment_in_its_old_era() {
+    let lab = Lab::with_file_system().await;
+    let open = cut_unserved(&lab).await.unwrap();
 
     let (volume_id, epoch) = (open.volume_id, open.epoch);
     let allocate = async || {
