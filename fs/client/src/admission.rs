@@ -115,7 +115,7 @@ impl Admission<'_> {
     ) -> Result<Verdict, Errno> {
         handle.map(|id| self.handle(id)).transpose()?;
         if let (Some(id), &Query::Read { ino, offset, length }) = (handle, &query) {
-            let read = Access::new(caller, id, offset, length.into());
+            let read = Access::new(caller, offset, length.into());
             self.pages.note_use(ino, id, true);
             self.pages.note_read(ino, read, self.state.handles.sharing(ino));
         }

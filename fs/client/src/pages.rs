@@ -23,6 +23,8 @@ const FILES_MAX: usize = 100_000;
 /// While attributes are withheld, each read and each `stat` comes to the client. So many of those
 /// calls for each block of the file cost more than reading the file again.
 const WITHHELD_CALLS_PER_BLOCK: u64 = 4;
+/// The kernel does not say whether it has ignored a reply. It has taken one of so many.
+const SHRINKING_REPLIES: u8 = 6;
 
 /// The request that attributes answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,8 +74,8 @@ struct File {
     has_new_permissions: bool,
     /// Another mount has changed it since it was opened, or just before.
     is_shared: bool,
-    /// Another mount has made it shorter, and the kernel may not have taken that size.
-    was_truncated: bool,
+    /// Another mount has made it shorter, and so many more replies may be the one that tells.
+    shrinking_replies_left: u8,
     /// It was read or written since its pages were last dropped.
     may_have_pages: bool,
     /// Those pages lack a change.
@@ -164,7 +166,8 @@ impl Pages {
         if sharing == Sharing::One {
             file.size_min = if is_size_known { attributes.size } else { 0 };
             file.size_max = attributes.size;
-            (file.has_new_permissions, file.is_shared, file.was_truncated) = (false, false, false);
+            (file.has_new_permissions, file.is_shared) = (false, false);
+            file.shrinking_replies_left = 0;
             if !keeps_pages {
                 file.note_dropped();
             }
@@ -226,7 +229,7 @@ impl Pages {
             let may_grow = !invalidations.has_finished(file.raised_at);
             file.size_min = attributes.size;
             file.size_max = attributes.size.max(if may_grow { file.size_max } else { 0 });
-            (file.has_new_permissions, file.was_truncated) = (false, false);
+            (file.has_new_permissions, file.shrinking_replies_left) = (false, 0);
             (file.permissions, file.withheld_calls_left) = (Permissions::of(attributes), 0);
         }
     }
@@ -245,7 +248,9 @@ impl Pages {
         let is_misplaced = by == Cause::Append && (!had_size || file.is_shared);
         let is_own =
             by != Cause::NoChange && version == file.version.wrapping_add(1) && !is_misplaced;
-        file.was_truncated |= !is_own && size < file.size;
+        if !is_own && size < file.size {
+            file.shrinking_replies_left = SHRINKING_REPLIES;
+        }
         (file.version, file.size, file.withheld_calls_left) = (version, size, 0);
         if !is_own {
             file.is_stale |= file.may_have_pages;
@@ -307,6 +312,7 @@ impl Pages {
         }
         (file.permissions, file.withheld_calls_left, file.is_shrinking) = (permissions, 0, false);
         file.has_attributes = true;
+        file.shrinking_replies_left = file.shrinking_replies_left.saturating_sub(1);
         Delivery::Plain
     }
 
@@ -371,7 +377,7 @@ impl Pages {
     }
 
     pub(crate) fn was_truncated(&self, ino: Ino) -> bool {
-        self.files.get(&ino).is_some_and(|file| file.was_truncated)
+        self.files.get(&ino).is_some_and(|file| file.shrinking_replies_left > 0)
     }
 
     /// Whether the file has become shorter than in these attributes.

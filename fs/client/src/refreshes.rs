@@ -122,7 +122,7 @@ impl Refresh {
             let sharing = cx.state.handles.sharing(file.ino);
             cx.pages.drop_all(&file, sharing, cx.invalidations, cx.kernel);
         }
-        if cx.kernel.can_raise_size() && !cx.is_setting_attributes(file.ino) {
+        if cx.kernel.can_raise_size() && !cx.is_truncating(file.ino) {
             cx.pages.raise_size(&file, cx.invalidations, cx.kernel);
         }
         Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)))
@@ -145,8 +145,8 @@ impl Context<'_> {
     }
 
     /// Its reply brings the size. It would have to wait for invalidations, which its call may block.
-    fn is_setting_attributes(&self, file: Ino) -> bool {
+    fn is_truncating(&self, file: Ino) -> bool {
         let mut changes = self.state.slots.unanswered().filter_map(Request::change);
-        changes.any(|it| matches!(it, Change::SetAttributes { ino, .. } if *ino == file))
+        changes.any(|it| matches!(it, Change::SetAttributes { ino, changes } if *ino == file && changes.size.is_some()))
     }
 }

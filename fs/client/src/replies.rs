@@ -115,8 +115,9 @@ impl Replies<'_> {
     ) -> Option<Reply> {
         let sharing = self.state.handles.sharing(attributes.ino);
         let can_raise_size = self.kernel.can_raise_size();
+        let was_truncated = self.pages.was_truncated(attributes.ino);
         let delivery = self.pages.deliver(&attributes, sharing, self.invalidations, can_raise_size);
-        if delivery != Delivery::Withheld {
+        if delivery == Delivery::Uncached || (was_truncated && delivery != Delivery::Withheld) {
             self.note_size(&attributes, caller.thread());
         }
 
@@ -132,9 +133,9 @@ impl Replies<'_> {
         Some(Reply::Attributes { attributes, timeout })
     }
 
-    /// For attributes that the kernel may take.
+    /// For attributes that may change the kernel's size.
     fn note_size(&mut self, file: &Attributes, thread: Option<NonZeroU32>) {
-        if self.pages.was_truncated(file.ino) && self.state.handles.is_open(file.ino) {
+        if self.state.handles.is_open(file.ino) {
             self.zeroed_tails.note(file, thread, self.now);
         }
     }
@@ -207,12 +208,12 @@ impl Replies<'_> {
 
     /// Only a program's write unlocks its pages early, not that of a mapping.
     fn drop_overtaken(&mut self, request: &Request) {
-        let Request { caller, handle, purpose, .. } = *request;
+        let Request { caller, purpose, .. } = *request;
         if let Some(&Change::Write(Write { ino, offset: Some(offset), ref data, .. })) =
             request.change()
             && (purpose == Purpose::EarlyWrite || self.pages.is_last_write(ino, caller.id))
         {
-            let write = Access::new(caller, handle.unwrap_or_default(), offset, data.len() as u64);
+            let write = Access::new(caller, offset, data.len() as u64);
             self.pages.drop_overtaken(ino, write, self.invalidations, self.kernel);
         }
     }
@@ -446,7 +447,7 @@ impl Replies<'_> {
         let sharing = self.state.handles.sharing(attributes.ino);
         if self.pages.withholds_with_name(&attributes, sharing, self.invalidations) {
             self.kernel.invalidate_attributes(attributes.ino);
-        } else {
+        } else if self.pages.was_truncated(attributes.ino) {
             self.note_size(&attributes, thread);
         }
         Dentry { attributes, timeout }

@@ -1,6 +1,6 @@
 //! Keeps zeros out of writes that race with the news of another mount's truncation. Pure.
 //!
-//! When the kernel takes a smaller size from a reply, it zeroes the **tail** of the last page,
+//! When the kernel takes another size from a reply, it zeroes the **tail** of the last page,
 //! without the lock of the inode. Another thread's write may have filled that page, and not have
 //! been read from the device yet. So a write with zeros in such a tail is accepted only up to that
 //! page, and its program repeats the rest.
@@ -39,7 +39,7 @@ pub(crate) struct ZeroedTails {
 }
 
 impl ZeroedTails {
-    /// For attributes that may lower the kernel's size.
+    /// For attributes that may change the kernel's size.
     pub(crate) fn note(&mut self, file: &Attributes, thread: Option<NonZeroU32>, now: Moment) {
         let (ino, start, until) = (file.ino, file.size, now + REPLY_LIMIT);
         self.tails.retain(|tail| now < tail.until);

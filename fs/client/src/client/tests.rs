@@ -17,6 +17,8 @@ use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
 
 const FILE: Ino = Ino(7);
+/// As the flags of an open, it asks only for reading.
+const THREAD: u32 = 4;
 /// Of a lease, in milliseconds.
 const HOUR: u32 = 3_600_000;
 
@@ -81,7 +83,7 @@ impl Client<PlayedKernel> {
     }
 
     fn call(&mut self, call: Call) -> u64 {
-        self.call_as(0, call)
+        self.call_as(THREAD, call)
     }
 
     fn call_as(&mut self, thread: u32, call: Call) -> u64 {

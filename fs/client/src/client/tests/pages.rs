@@ -220,6 +220,7 @@ fn a_write_drops_the_pages_that_another_thread_has_read_since_the_write_before()
         scene.client.kernel.invalidations
     };
     assert_eq!(dropped(5, 4096), [Invalidation::PagesIn { ino: FILE, range: 4096..8192 }]);
+    assert_eq!(dropped(0, 4096), dropped(5, 4096), "an unknown thread");
     assert_eq!(dropped(5, 8192), []);
     assert_eq!(dropped(WRITER, 4096), []);
 }
@@ -292,6 +293,17 @@ fn a_seek_waits_also_for_pages_that_are_being_dropped() {
     client.pages.drop_all(&scene.file, Sharing::One, &mut client.invalidations, &mut client.kernel);
     let call = scene.ask(Query::Seek { ino: FILE, offset: 2, finds_hole: false });
     assert_eq!(scene.client.kernel.replies.get(&call), None);
+}
+
+#[test]
+fn a_change_of_attributes_that_is_under_way_hides_no_growth() {
+    let mut scene = Scene::with_size(10);
+    scene.change(20);
+    scene.client.call(Call::Query { handle: None, query: Query::Attributes(FILE) });
+    let change = Change::SetAttributes { ino: FILE, changes: AttributeChanges::default() };
+    scene.client.call(Call::Change { handle: None, change });
+    scene.serve();
+    assert_eq!(scene.client.kernel.invalidations[1], Invalidation::Size { ino: FILE, size: 20 });
 }
 
 #[test]
