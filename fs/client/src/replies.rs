@@ -117,7 +117,7 @@ impl Replies<'_> {
         let can_raise_size = self.kernel.can_raise_size();
         let was_truncated = self.pages.was_truncated(attributes.ino);
         let delivery = self.pages.deliver(&attributes, sharing, self.invalidations, can_raise_size);
-        if delivery == Delivery::Uncached || (was_truncated && delivery != Delivery::Withheld) {
+        if was_truncated && delivery != Delivery::Withheld {
             self.note_size(&attributes, caller.thread());
         }
 
@@ -133,7 +133,7 @@ impl Replies<'_> {
         Some(Reply::Attributes { attributes, timeout })
     }
 
-    /// For attributes that may change the kernel's size.
+    /// For attributes that may lower the kernel's size.
     fn note_size(&mut self, file: &Attributes, thread: Option<NonZeroU32>) {
         if self.state.handles.is_open(file.ino) {
             self.zeroed_tails.note(file, thread, self.now);

@@ -1,9 +1,9 @@
 //! Keeps zeros out of writes that race with the news of another mount's truncation. Pure.
 //!
-//! When the kernel takes another size from a reply, it zeroes the **tail** of the last page,
+//! When the kernel takes a smaller size from a reply, it zeroes the **tail** of the last page,
 //! without the lock of the inode. Another thread's write may have filled that page, and not have
-//! been read from the device yet. So a write with zeros in such a tail is accepted only up to that
-//! page, and its program repeats the rest.
+//! been read from the device yet. So a write is accepted only up to its first zero in such a
+//! tail, and its program repeats the rest. Any zero counts: the read may cross the zeroing.
 
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::{Attributes, Errno, Ino, Write};
@@ -26,10 +26,11 @@ struct Tail {
 }
 
 impl Tail {
-    fn may_have_zeroed(&self, write: &Write, offset: u64) -> bool {
-        let index = |at: u64| at.saturating_sub(offset).min(write.data.len() as u64) as usize;
-        let bytes = &write.data[index(self.start)..index(self.start.next_multiple_of(PAGE_BYTES))];
-        self.ino == write.ino && !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0)
+    /// The index of the first byte that it may have zeroed.
+    fn first_zero(&self, data: &[u8], offset: u64) -> Option<usize> {
+        let index = |at: u64| at.saturating_sub(offset).min(data.len() as u64) as usize;
+        (index(self.start)..index(self.start.next_multiple_of(PAGE_BYTES)))
+            .find(|at| data[*at] == 0)
     }
 }
 
@@ -39,7 +40,7 @@ pub(crate) struct ZeroedTails {
 }
 
 impl ZeroedTails {
-    /// For attributes that may change the kernel's size.
+    /// For attributes that may lower the kernel's size.
     pub(crate) fn note(&mut self, file: &Attributes, thread: Option<NonZeroU32>, now: Moment) {
         let (ino, start, until) = (file.ino, file.size, now + REPLY_LIMIT);
         self.tails.retain(|tail| now < tail.until);
@@ -52,7 +53,7 @@ impl ZeroedTails {
         self.tails.truncate(TAILS_MAX);
     }
 
-    /// Ends a write through the pages before the first page that may have been zeroed. Zeros that
+    /// Ends a write through the pages before the first byte that may have been zeroed. Zeros that
     /// the program has meant pass when it repeats them.
     pub(crate) fn shorten(
         &mut self,
@@ -61,20 +62,17 @@ impl ZeroedTails {
         now: Moment,
     ) -> Result<(), Errno> {
         let Some(offset) = write.offset else { return Ok(()) };
-        let mut end = None;
+        let mut zeros = Vec::new();
         self.tails.retain(|tail| {
-            let is_zeroed = now < tail.until
-                && (thread.is_none() || thread != tail.thread)
-                && tail.may_have_zeroed(write, offset);
-            if is_zeroed {
-                let page = tail.start / PAGE_BYTES * PAGE_BYTES;
-                end = Some(end.map_or(page, |end| page.min(end)));
-            }
-            !is_zeroed && now < tail.until
+            let is_own = thread.is_some() && thread == tail.thread;
+            let may_race = now < tail.until && tail.ino == write.ino && !is_own;
+            let zero = may_race.then(|| tail.first_zero(&write.data, offset)).flatten();
+            zeros.extend(zero);
+            zero.is_none() && now < tail.until
         });
 
-        let Some(end) = end else { return Ok(()) };
-        write.data.truncate(end.saturating_sub(offset) as usize);
+        let Some(length) = zeros.into_iter().min() else { return Ok(()) };
+        write.data.truncate(length);
         if write.data.is_empty() { Err(Errno::Interrupted) } else { Ok(()) }
     }
 }

@@ -165,7 +165,7 @@ fn with_an_older_holder_the_reply_brings_the_larger_size() {
 }
 
 #[test]
-fn a_write_ends_before_a_page_that_a_smaller_size_may_have_zeroed() {
+fn a_write_ends_before_a_byte_that_a_smaller_size_may_have_zeroed() {
     const READER: u32 = 5;
     const WRITER: u32 = 6;
     let written = |size, thread, offset: u64, byte| {
@@ -187,7 +187,7 @@ fn a_write_ends_before_a_page_that_a_smaller_size_may_have_zeroed() {
     };
 
     let whole = |offset: u32| Ok(Reply::Written(12_000 - offset));
-    assert_eq!(written(5000, WRITER, 96, 0), [Ok(Reply::Written(4000)), whole(96)]);
+    assert_eq!(written(5000, WRITER, 96, 0), [Ok(Reply::Written(5000 - 96)), whole(96)]);
     assert_eq!(written(5000, WRITER, 6000, 0), [Err(Errno::Interrupted), whole(6000)]);
     for (size, thread, byte) in
         [(5000, READER, 0), (5000, WRITER, 2), (4096, WRITER, 0), (9500, WRITER, 0)]
@@ -215,8 +215,6 @@ fn a_write_drops_the_pages_that_another_thread_has_read_since_the_write_before()
             scene.serve();
         }
 
-        let call = scene.ask(Query::Attributes(FILE));
-        assert_eq!(scene.may_cache(call).is_some(), scene.client.kernel.invalidations.is_empty());
         scene.client.kernel.invalidations
     };
     assert_eq!(dropped(5, 4096), [Invalidation::PagesIn { ino: FILE, range: 4096..8192 }]);

@@ -179,9 +179,17 @@ impl Recorder {
 
     pub(super) fn write(&mut self, file: &OpenFile, span: Span) -> Result<()> {
         let tag = self.next_tag();
-        let (data, begin) = (vec![tag as u8; span.length() as usize], Moment::now());
-        file.file.write_all_at(&data, span.start).context("pwrite")?;
-        self.note_file(begin, file, FileOp::Write { span, tag });
+        let mut rest = span;
+        while rest.length() > 0 {
+            let (data, begin) = (vec![tag as u8; rest.length() as usize], Moment::now());
+            let written = match file.file.write_at(&data, rest.start) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                written => Span::new(rest.start, written.context("pwrite")? as u64),
+            };
+            ensure!(written.length() > 0, "pwrite has written nothing: {rest:?}");
+            self.note_file(begin, file, FileOp::Write { span: written, tag });
+            rest.start = written.end;
+        }
         Ok(())
     }
 
