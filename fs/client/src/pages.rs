@@ -17,6 +17,7 @@ use crate::recent_reads::{Access, RecentReads};
 use spline_files::limits::BLOCK_BYTES;
 use spline_files::{Attributes, FileType, Ino, Mode, User};
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 
 /// Most files in the table. A full table is emptied.
 const FILES_MAX: usize = 100_000;
@@ -68,6 +69,9 @@ struct File {
     /// Bounds of the size that the kernel has.
     size_min: u64,
     size_max: u64,
+    /// Those that have come with names since the last plain reply. If the kernel has forgotten the
+    /// inode, it takes such a size however late that is.
+    named_sizes: Option<RangeInclusive<u64>>,
     /// Those that the kernel has.
     permissions: Permissions,
     /// They have changed, and a write may have overtaken the reply that said so.
@@ -166,6 +170,10 @@ impl Pages {
         if sharing == Sharing::One {
             file.size_min = if is_size_known { attributes.size } else { 0 };
             file.size_max = attributes.size;
+            if let Some(named) = &file.named_sizes {
+                file.size_min = file.size_min.min(*named.start());
+                file.size_max = file.size_max.max(*named.end());
+            }
             (file.has_new_permissions, file.is_shared) = (false, false);
             file.shrinking_replies_left = 0;
             if !keeps_pages {
@@ -311,7 +319,7 @@ impl Pages {
             return Delivery::Withheld;
         }
         (file.permissions, file.withheld_calls_left, file.is_shrinking) = (permissions, 0, false);
-        file.has_attributes = true;
+        (file.has_attributes, file.named_sizes) = (true, None);
         file.shrinking_replies_left = file.shrinking_replies_left.saturating_sub(1);
         Delivery::Plain
     }
@@ -329,7 +337,11 @@ impl Pages {
             return false;
         }
         let file = self.file(attributes, sharing);
-        let needs_refresh = file.needs_refresh(attributes.size, invalidations);
+        let size = attributes.size;
+        let named = file.named_sizes.take().unwrap_or(size..=size);
+        file.named_sizes = Some(size.min(*named.start())..=size.max(*named.end()));
+
+        let needs_refresh = file.needs_refresh(size, invalidations);
         let is_wanted =
             if needs_refresh { sharing != Sharing::Closed } else { file.withheld_calls_left > 0 };
         is_wanted && !file.is_shrinking && Permissions::of(attributes) == file.permissions

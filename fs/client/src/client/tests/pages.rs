@@ -305,6 +305,24 @@ fn a_change_of_attributes_that_is_under_way_hides_no_growth() {
 }
 
 #[test]
+fn a_reopened_file_gets_its_size_if_a_name_has_come_with_an_older_one() {
+    let mut scene = Scene::with_size(10);
+    scene.ask(Query::Lookup(link("a")));
+    scene.file.size = 14;
+    scene.client.write(scene.handle, Some(10));
+    scene.serve();
+    scene.client.call(Call::Release(scene.handle));
+
+    scene.handle = HandleId(scene.client.call(Call::Open(FILE)));
+    assert_eq!(
+        scene.client.kernel.replies[&scene.handle.0],
+        Ok(Reply::Opened { keeps_pages: true })
+    );
+    scene.ask(Query::Attributes(FILE));
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Size { ino: FILE, size: 14 }]);
+}
+
+#[test]
 fn a_refresh_that_has_waited_raises_no_size_that_is_out_of_date() {
     let mut scene = Scene::with_size(10);
     let query = Query::Read { ino: FILE, offset: 0, length: 1 };
