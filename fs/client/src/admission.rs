@@ -2,7 +2,7 @@
 //! step may be repeated.
 
 use crate::cache::{Cache, Leased};
-use crate::handles::Handle;
+use crate::handles::{Handle, Sharing};
 use crate::kernel::{Call, Caller, HandleId, Reply, WaitFor};
 use crate::pages::{Opening, Pages};
 use crate::recent_reads::Access;
@@ -230,6 +230,10 @@ impl Admission<'_> {
     fn release(&mut self, id: HandleId) -> Verdict {
         let Handle { ino, mut owners, .. } =
             self.state.handles.get(id).cloned().unwrap_or_default();
+        if self.state.handles.sharing(ino) == Sharing::One {
+            self.zeroed_tails.forget(ino);
+        }
+
         owners.retain(|owner| !self.pass_on(*owner, ino, id));
         if !owners.is_empty() {
             return ask_change(Some(id), Purpose::Release, Change::DropLocks { ino, owners });

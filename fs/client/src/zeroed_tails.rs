@@ -53,6 +53,11 @@ impl ZeroedTails {
         self.tails.truncate(TAILS_MAX);
     }
 
+    /// For the release of a file's last handle.
+    pub(crate) fn forget(&mut self, ino: Ino) {
+        self.tails.retain(|tail| tail.ino != ino);
+    }
+
     /// Ends a write through the pages before the first byte that may have been zeroed. Zeros that
     /// the program has meant pass when it repeats them.
     pub(crate) fn shorten(

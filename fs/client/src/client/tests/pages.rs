@@ -198,6 +198,21 @@ fn a_write_ends_before_a_byte_that_a_smaller_size_may_have_zeroed() {
 }
 
 #[test]
+fn the_next_program_that_opens_a_truncated_file_writes_its_zeros_whole() {
+    let mut scene = Scene::with_size(9000);
+    scene.change(5000);
+    scene.ask(Query::Attributes(FILE));
+    scene.client.call(Call::Release(scene.handle));
+
+    let (handle, wait_for) = (HandleId(scene.client.call(Call::Open(FILE))), WaitFor::Slot);
+    let write = Write { ino: FILE, offset: Some(5000), clears_setuid: false, data: "\0".into() };
+    let call =
+        scene.client.call_as(0, Call::Write { handle, wait_for, bypasses_pages: false, write });
+    scene.serve();
+    assert_eq!(scene.client.kernel.replies[&call], Ok(Reply::Written(1)));
+}
+
+#[test]
 fn a_write_drops_the_pages_that_another_thread_has_read_since_the_write_before() {
     const WRITER: u32 = 6;
     let dropped = |reader, offset| {
