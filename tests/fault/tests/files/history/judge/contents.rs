@@ -108,8 +108,8 @@ impl<'a> View<'a> {
         let is_mapped = matches!(call.op, Op::File { op: FileOp::Load { .. }, .. });
         let may_lag = |since: &Moment| is_mapped || own().any(|it| it.published() > *since);
         let horizon = refreshed.filter(may_lag).unwrap_or(call.begin);
-        let may_miss_size = refreshed.is_some()
-            && own().any(|it| it.call.overlaps(call))
+        let hides_size = |it: &Change<'_>| refreshed.is_some() || it.tag.is_none();
+        let may_miss_size = own().any(|it| it.call.overlaps(call) && hides_size(it))
             && own().count() < changes.len();
         let is_read = is_mapped || matches!(call.op, Op::File { op: FileOp::Read { .. }, .. });
         let may_miss_truncation = is_read && file.descriptors[call.mount() as usize] > 1;

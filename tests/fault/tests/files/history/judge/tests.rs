@@ -170,7 +170,11 @@ fn a_descriptor_may_miss_growth_only_during_a_local_write() {
 
     let stat = NameOp::Stat(Some(Status { ino: Ino(1), size: 2 }));
     let named = grown.name(A, "file", create(1)).file(B2, write(0, 1, 3));
-    named.meanwhile().name(B, "file", stat).breaks(&[Rule::Size]);
+    named.meanwhile().name(B, "file", stat.clone()).breaks(&[Rule::Size]);
+
+    let truncating = grown.name(A, "file", create(1)).file(B2, Truncate(9));
+    truncating.meanwhile().name(B, "file", stat.clone()).is_right();
+    truncating.name(B, "file", stat).breaks(&[Rule::Size]);
 }
 
 #[test]
