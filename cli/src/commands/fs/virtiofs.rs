@@ -17,6 +17,7 @@ const OLDER_DAEMON: &str = "/usr/lib/qemu/virtiofsd";
 const TAG_BYTES_MAX: usize = 36;
 const FUSE_MAGIC: u64 = 0x6573_5546;
 /// By default the daemon makes one call at a time, so one that waits would stop all of the guest's.
+/// The older daemon gets no threads: its seccomp filter kills it when they allocate memory.
 const THREADS: u32 = 64;
 
 /// What the guest is to get.
@@ -102,10 +103,15 @@ fn text_of(path: &Path) -> anyhow::Result<String> {
 }
 
 fn filesystem_xml(daemon: &str, dir: &str, tag: &str) -> String {
+    let binary = match daemon {
+        OLDER_DAEMON => format!("<binary path='{daemon}' xattr='on'/>"),
+        _ => format!(
+            "<binary path='{daemon}' xattr='on'>\n    <thread_pool size='{THREADS}'/>\n  </binary>"
+        ),
+    };
     format!(
         "<filesystem type='mount' accessmode='passthrough'>\n  <driver type='virtiofs'/>\n  \
-         <binary path='{daemon}' xattr='on'>\n    <thread_pool size='{THREADS}'/>\n  </binary>\n  \
-         <source dir='{}'/>\n  <target dir='{tag}'/>\n</filesystem>\n",
+         {binary}\n  <source dir='{}'/>\n  <target dir='{tag}'/>\n</filesystem>\n",
         escape(dir)
     )
 }
@@ -126,8 +132,8 @@ impl ForQemu {
                 "--inode-file-handles=never".into(),
             ]);
             virtiofsd.extend(has_acls.then(|| "--posix-acl".into()));
+            virtiofsd.push(format!("--thread-pool-size={THREADS}"));
         }
-        virtiofsd.push(format!("--thread-pool-size={THREADS}"));
 
         let qemu = vec![
             "-chardev".into(),
@@ -170,12 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn each_daemon_gets_threads_and_acls() {
+    fn each_daemon_gets_acls_and_only_the_newer_gets_threads() {
         let line =
             |daemon, has_acls| ForQemu::new(daemon, "/d", "/s", "t", has_acls).virtiofsd.join(" ");
-        assert!(line(OLDER_DAEMON, true).ends_with(",xattr,posix_acl --thread-pool-size=64"));
+        assert!(line(OLDER_DAEMON, true).ends_with(",xattr,posix_acl"));
         assert!(line(DAEMON, true).ends_with("-handles=never --posix-acl --thread-pool-size=64"));
         assert!(line(DAEMON, false).ends_with("-handles=never --thread-pool-size=64"));
         assert!(filesystem_xml(DAEMON, "/d", "t").contains("<thread_pool size='64'/>"));
+        assert!(!filesystem_xml(OLDER_DAEMON, "/d", "t").contains("thread_pool"));
     }
 }
