@@ -144,7 +144,7 @@ impl Context<'_> {
         self.state.slots.unanswered_up_to(last).any(reads)
     }
 
-    /// Its reply brings the size. It would have to wait for invalidations, which its call may block.
+    /// Its reply brings the size, and would have to wait for invalidations that its call blocks.
     fn is_truncating(&self, file: Ino) -> bool {
         let mut changes = self.state.slots.unanswered().filter_map(Request::change);
         changes.any(|it| matches!(it, Change::SetAttributes { ino, changes } if *ino == file && changes.size.is_some()))

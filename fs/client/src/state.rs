@@ -9,8 +9,8 @@ use spline_files::{ChangeNumber, MountId, Origin, coded};
 use spline_process::clock::Moment;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// New calls and the tries of waiting locks may fill so much of the server's window. The rest is for
-/// the last call, and for the client's own queries.
+/// New calls and the tries of waiting locks may fill so much of the server's window. The rest is
+/// for the last call, and for the client's own queries.
 const CALLS_WINDOW_BYTES: usize = WINDOW_BYTES / 10 * 9;
 /// Changes run in order, so more of them would only wait. Reads may wait for a slow store.
 const CHANGES_WINDOW_BYTES: usize = WINDOW_BYTES / 5 * 2;

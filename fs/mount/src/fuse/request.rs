@@ -1,8 +1,8 @@
 //! Translates the kernel's requests to the client's calls.
 //!
-//! A caller's `argument` has the flags of an open, the room for an xattr or a listing, or the thread
-//! of a lookup, a query of attributes, a read or a write. Slots keep it, so its meaning belongs to
-//! the memfd's version.
+//! A caller's `argument` has the flags of an open, the room for an xattr or a listing, or the
+//! thread of a lookup, a query of attributes, a read or a write. Slots keep it, so its meaning
+//! belongs to the memfd's version.
 
 use super::fields::{Fields, Header};
 use super::opcode::*;

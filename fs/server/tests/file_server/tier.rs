@@ -142,6 +142,7 @@ async fn the_warning_of_damage_outlasts_an_outage_of_the_store() {
 
     let (top, away) = (tier.top(), tier.top().with_extension("away"));
     std::fs::rename(&top, &away).unwrap();
+    std::fs::create_dir(&top).unwrap();
     mount.send(&ToServer::Query { id: 0, query: read(b) });
     server.until_obstacle("another disk").await;
     std::fs::rename(&away, &top).unwrap();
