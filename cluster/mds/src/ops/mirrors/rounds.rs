@@ -100,8 +100,8 @@ pub(crate) async fn meet(
 ) -> Result<(), Refusal> {
     let context = &leadership.context;
     let mirror = at.row(context).await?;
-    note(context, &mirror, news);
-    let Some((report, peer)) = news.peer.as_ref().and_then(|it| Some((it, it.side?))) else {
+    let Some((report, peer)) = note(context, &mirror, news).and_then(|it| Some((it, it.side?)))
+    else {
         return Ok(());
     };
 
@@ -172,19 +172,21 @@ fn ensure_can_finish(
     Ok(())
 }
 
-fn note(context: &Context, mirror: &Mirror, news: &News) {
-    let mut registry = context.mirrors();
-    let observed = registry.of(mirror.id);
-    observed.hear(news.unsent_bytes, news.problem.as_deref(), Instant::now());
+/// Returns the other side's report, unless that is late: it would begin a split brain again.
+fn note<'a>(context: &Context, mirror: &Mirror, news: &'a News) -> Option<&'a SideReport> {
+    let (mut registry, now) = (context.mirrors(), Instant::now());
+    registry.of(mirror.id).hear(news.unsent_bytes, news.problem.as_deref(), now);
 
-    let Some(peer) = &news.peer else { return };
-    observed.peer = Some((peer.clone(), Instant::now()));
+    let peer = news.peer.as_ref().filter(|peer| !registry.is_overtaken(mirror.id, peer, now))?;
+    let observed = registry.of(mirror.id);
+    observed.peer = Some((peer.clone(), now));
     // During a round, reports wait behind its data, and would make the point seem newer.
     let is_at_rest = mirror.role == Role::Standby && mirror.receiving.is_none();
     let sender = peer.side.filter(|side| is_at_rest && side.role != Role::Standby);
     if let Some((point, age)) = sender.and_then(|side| side.point).zip(peer.point_age) {
         observed.note_age(mirror, point, age, Moment::now());
     }
+    Some(peer)
 }
 
 /// What is due, after a state exchange with this peer.

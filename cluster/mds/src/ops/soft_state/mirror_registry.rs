@@ -253,6 +253,18 @@ impl MirrorRegistry {
         (now < *heard + PEER_SILENCE).then_some(peer)
     }
 
+    /// Whether a report was made before the last one that has arrived. A standby leaves its role
+    /// only with a higher generation, or by a restore of its metadata, which pauses it.
+    pub(crate) fn is_overtaken(&self, id: MirrorId, report: &SideReport, now: Instant) -> bool {
+        let last = self.peer(id, now).and_then(|peer| peer.side);
+        last.zip(report.side).is_some_and(|(last, side)| {
+            last.role == Role::Standby
+                && side.role != Role::Standby
+                && side.generation <= last.generation
+                && !report.is_paused
+        })
+    }
+
     /// In what the volumes differ from the other side's last report, however old that is.
     pub(crate) fn difference(&self, state: &MetaState, mirror: &Mirror) -> Option<String> {
         let (peer, _) = self.mirrors.get(&mirror.id)?.peer.as_ref()?;
@@ -404,6 +416,27 @@ mod tests {
             registry.of(ID).note_age(&with(second), second, Duration::ZERO, start);
             assert_eq!(registry.of(ID).age_of(first, start), None, "the mirror lacks that point");
         }
+    }
+
+    #[test]
+    fn a_late_report_of_a_former_primary_is_overtaken() {
+        let report = |role, generation| SideReport {
+            side: Some(Side { role, generation, point: None, last_round: None, volumes: 1 }),
+            ..SideReport::default()
+        };
+        let start = Instant::now();
+        let mut registry = MirrorRegistry::new(start);
+        assert!(!registry.is_overtaken(ID, &report(Role::Primary, 3), start));
+
+        registry.of(ID).peer = Some((report(Role::Standby, 3), start));
+        assert!(registry.is_overtaken(ID, &report(Role::Primary, 3), start));
+        assert!(registry.is_overtaken(ID, &report(Role::Demoting, 2), start));
+        assert!(!registry.is_overtaken(ID, &report(Role::Primary, 4), start), "promoted again");
+        assert!(!registry.is_overtaken(ID, &report(Role::Standby, 3), start));
+
+        let restored = SideReport { is_paused: true, ..report(Role::Primary, 2) };
+        assert!(!registry.is_overtaken(ID, &restored, start));
+        assert!(!registry.is_overtaken(ID, &report(Role::Primary, 2), start + PEER_SILENCE));
     }
 
     #[test]
