@@ -91,6 +91,9 @@ pub struct Config {
     /// Whether nebds borrow the files that they export, and read and write them without this
     /// gateway. If not, the gateway serves the files, as it does for nebds of earlier builds.
     pub lend_files: bool,
+    /// Whether nebds lend the busy virtqueues of the cluster's volumes to this gateway. That is
+    /// faster, but guests' descriptors are then parsed in this process, which has the host's key.
+    pub lend_queues: bool,
     /// Accepted, but has no effect.
     pub stay_on_processor: bool,
     /// Threads that serve requests. 0: one for two cores.
@@ -141,6 +144,7 @@ impl Default for Config {
             file_roots: Vec::new(),
             file_io: FileIo::default(),
             lend_files: true,
+            lend_queues: true,
             stay_on_processor: true,
             threads: 0,
             drain_limit: Duration::from_secs(2),

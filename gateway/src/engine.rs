@@ -61,6 +61,7 @@ use crate::config::Config;
 use buffer::BufferPool;
 use bytes::Bytes;
 use cluster::Cluster;
+use cluster::fast_reads::FastReads;
 use fnv::FnvHasher;
 use futures_util::future::BoxFuture;
 use spline_client::ClusterClient;
@@ -229,6 +230,12 @@ pub trait Engine: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>>;
 
+    /// A new table for reads that need no future, if the engine has such a path. Must be used on the
+    /// calling thread's runtime.
+    fn fast_reads(&self) -> Option<FastReads> {
+        None
+    }
+
     /// As [`Engine::execute`], for a copy for which no guest waits. The cluster refuses it space
     /// well before it refuses guests (`background_never_fills`).
     fn execute_in_background(
@@ -237,6 +244,11 @@ pub trait Engine: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>> {
         self.execute(request, payload)
+    }
+
+    /// Whether nebd may lend the guest's queues. Only for engines without a volatile cache.
+    fn takes_queues(&self) -> bool {
+        false
     }
 
     /// Returns whether the volume is a file that nebd may borrow.

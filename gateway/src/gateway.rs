@@ -101,6 +101,7 @@ fn new_links(
         metrics: counts,
         buffers,
         loops,
+        takes_queues: config.lend_queues,
         drain_limit: config.drain_limit,
     })
 }

@@ -57,6 +57,8 @@ pub(crate) struct Links {
     pub(crate) buffers: BufferPool,
     pub(crate) loops: EventLoops,
     pub(crate) refusals: refusals::Refusals,
+    /// Whether nebds may lend their queues.
+    pub(crate) takes_queues: bool,
     /// How long a link waits for its running requests when the gateway ends or closes the volume.
     pub(crate) drain_limit: Duration,
 }
@@ -85,6 +87,9 @@ enum ContractViolation {
     /// nebd used a region's number twice, removed an unknown one, or has too many.
     #[error("region is unknown, exists already, or is one too many: number={0}")]
     Region(u32),
+    /// nebd lent a queue twice, or without its descriptors.
+    #[error("queue is lent already, or came without descriptors: queue={0}")]
+    Queue(u16),
     /// A request refers to memory that nebd has not shared.
     #[error(transparent)]
     NotShared(#[from] crate::link::memory_regions::NotShared),

@@ -27,6 +27,7 @@ use volumes::Volumes;
 
 type OpLabel = [(&'static str, &'static str); 1];
 type FaultLabel = [(&'static str, &'static str); 2];
+type ReasonLabel = [(&'static str, &'static str); 1];
 type OutcomeLabel = [(&'static str, &'static str); 1];
 
 /// Listens for the metrics page. Returns `None` if the default address is in use, for example by
@@ -106,6 +107,11 @@ declare_metrics! {
             "Links taken over from the previous process in an upgrade, without a reconnect";
         pub(crate) link_wakeups: Counter
             => "link_wakeups", "Times that a sleeping nebd was woken for answers in its ring";
+        pub(crate) borrowed_queues: Gauge => "borrowed_queues", "Virtqueues that nebds have lent";
+        queues_returned: Family<ReasonLabel, Counter>
+            => "queues_returned", "Virtqueues that were returned to their nebds, by reason";
+        pub(crate) joined_requests: Counter
+            => "joined_requests", "Requests of returned virtqueues that were not executed again";
         pub(crate) moves: moves::MoveMetrics => add_to;
         upgrades: Family<OutcomeLabel, Counter> => "upgrades", "Planned upgrades, by outcome";
         stalls: Counter => "stalls", "Requests that took more than 100 ms";
@@ -124,6 +130,11 @@ impl Metrics {
     /// Counts a planned upgrade that ended as `refused`, `failed`, `done` or `broken`.
     pub(crate) fn upgrade_ended(&self, outcome: &'static str) {
         self.upgrades.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    /// Counts a virtqueue that was returned.
+    pub(crate) fn queue_returned(&self, reason: &'static str) {
+        self.queues_returned.get_or_create(&[("reason", reason)]).inc();
     }
 
     /// Returns the counters of a volume. The caller holds them as long as the volume is served.

@@ -90,6 +90,8 @@ struct Member {
     stop: CancellationToken,
     /// Cancelled when the link's last request has ended.
     ended: CancellationToken,
+    /// Cancelled when the link no longer touches queues that nebd has lent.
+    queues_dropped: CancellationToken,
 }
 
 impl Member {
@@ -150,12 +152,15 @@ pub(crate) struct Membership {
     pub(crate) stop: CancellationToken,
     /// The links whose requests must end before this one is served.
     pub(crate) predecessors: Vec<CancellationToken>,
+    /// The [`Membership::drop_queues`] of those.
+    queues_of_predecessors: Vec<CancellationToken>,
     /// Changes of the volume since the link joined.
     pub(crate) status: watch::Receiver<EngineStatus>,
     /// Orders to the link's task.
     pub(crate) orders: mpsc::UnboundedReceiver<Order>,
     kind: MemberKind,
     ring: bool,
+    queues: Option<DropGuard>,
     _ended: DropGuard,
 }
 
@@ -200,11 +205,12 @@ impl Session {
         let Caller { instance, access, socket, ring } = caller;
         let mut members = self.members.lock();
 
-        let mut predecessors = Vec::new();
+        let (mut predecessors, mut queues_of_predecessors) = (Vec::new(), Vec::new());
         for member in members.now.values() {
             if member.instance == instance || member.stop.is_cancelled() || member.has_hung_up() {
                 member.stop.cancel();
                 predecessors.push(member.ended.clone());
+                queues_of_predecessors.extend(member.ring.then(|| member.queues_dropped.clone()));
             }
         }
 
@@ -214,6 +220,7 @@ impl Session {
         let socket = socket.map(Arc::downgrade);
         let (tell, orders) = mpsc::unbounded_channel();
         let (stopped, done) = (stop.clone(), ended.clone());
+        let queues_dropped = CancellationToken::new();
         let member = Member {
             kind: MemberKind::Link,
             instance,
@@ -223,6 +230,7 @@ impl Session {
             socket,
             stop: stopped,
             ended: done,
+            queues_dropped: queues_dropped.clone(),
         };
         members.now.insert(id, member);
         self.links.send_replace(members.now.len());
@@ -234,10 +242,12 @@ impl Session {
             id,
             stop,
             predecessors,
+            queues_of_predecessors,
             status,
             orders,
             ring,
             kind: MemberKind::Link,
+            queues: Some(queues_dropped.drop_guard()),
             _ended: ended.drop_guard(),
         }
     }
@@ -373,12 +383,11 @@ impl Session {
             return Box::pin(repeater.execute(request, payload));
         }
 
-        let waits = self.engine.waits();
         let looks = matches!(request.op, BlockOp::Read | BlockOp::Status);
-        if looks && (waits || self.engine.traits().read_only) {
+        if looks && !self.holds_volume() {
             return Box::pin(self.look_without_holding(request));
         }
-        if !waits {
+        if !self.engine.waits() {
             return self.engine.execute(request, payload);
         }
         if !request.op.modifies() {
@@ -386,6 +395,15 @@ impl Session {
         }
         self.lifecycle.request_takeover();
         Box::pin(std::future::ready(Err(Fault::Fenced)))
+    }
+
+    /// Whether [`Self::execute`] would hand a read straight to the engine now.
+    pub(crate) fn reads_directly(&self) -> bool {
+        self.lifecycle.repeater().is_none() && self.holds_volume()
+    }
+
+    fn holds_volume(&self) -> bool {
+        !self.engine.waits() && !self.engine.traits().read_only
     }
 
     /// Reads a volume that another gateway may move meanwhile. If it has, the request is withdrawn
@@ -450,6 +468,19 @@ impl Membership {
     pub(crate) fn refuse_orders(&mut self) {
         self.orders.close();
         while self.orders.try_recv().is_ok() {}
+    }
+
+    /// Notes that the link touches no queue of its nebd any more.
+    pub(crate) fn drop_queues(&mut self) {
+        self.queues = None;
+    }
+
+    /// Waits until that holds for the links before this one. They may have belonged to a nebd that
+    /// was killed, whose successor serves the same queues once it is welcomed.
+    pub(crate) async fn predecessors_dropped_queues(&mut self) {
+        for dropped in std::mem::take(&mut self.queues_of_predecessors) {
+            dropped.cancelled().await;
+        }
     }
 
     /// Whether the link's requests travel in a ring.

@@ -10,6 +10,8 @@ use spline_export::status::Kind;
 use spline_nbd_device::Device;
 use spline_process::config::{address, duration, path};
 use spline_types::VolumeName;
+use spline_virtqueue::request::SERIAL_BYTES;
+use spline_virtqueue::{QUEUE_SIZE_MAX, QUEUES_MAX};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -143,16 +145,10 @@ pub const EXPORTS_MAX: usize = 64;
 const CONNECTIONS_MAX: usize = 1024;
 /// Longest export name or description, bytes, so that every client can show it whole.
 const TEXT_BYTES_MAX: usize = 256;
-/// Most queues of a device. More would not make one disk faster.
-pub const QUEUES_MAX: u16 = 16;
-/// Most descriptors of one queue, the maximum that QEMU offers.
-pub const QUEUE_SIZE_MAX: u16 = 1024;
 /// Least descriptors of one queue: a request takes three.
 const QUEUE_SIZE_MIN: u16 = 4;
 /// Most threads of a device by default: four keep a gateway busy.
 const THREADS_DEFAULT_MAX: u16 = 4;
-/// Bytes of a serial number, virtio 1.2 section 5.2.6, `VIRTIO_BLK_T_GET_ID`.
-pub const SERIAL_BYTES: usize = 20;
 
 /// The checked config of one export, with what it needs from the config of its process.
 #[derive(Clone, Debug)]

@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use spline_export::status::Turn;
 use spline_link::LoanCounters;
+use spline_link::loan_counters::{LATENCY_BOUNDS, OpCounters};
 use spline_process::metrics::{declare_metrics, latency_histogram};
 use spline_types::{BlockOp, Fault};
 use std::cell::{Cell, RefCell};
@@ -70,6 +71,7 @@ declare_metrics! {
         polls: Counters
             => "polls", "Times that a guest's queues were looked at for a moment before a sleep";
         poll_hits: Counters => "poll_hits", "Such looks that made the sleep needless";
+        queue_loans: Counters => "queue_loans", "Times that a virtqueue was lent to the gateway";
         stalls: Counters => "stalls", "Requests answered later than after 100 ms";
 
         connections: Gauges => "connections", "Connected clients";
@@ -120,6 +122,7 @@ impl Families {
             link_wakeups: self.link_wakeups.get_or_create_owned(&owner),
             polls: self.polls.get_or_create_owned(&owner),
             poll_hits: self.poll_hits.get_or_create_owned(&owner),
+            queue_loans: self.queue_loans.get_or_create_owned(&owner),
             stalls: self.stalls.get_or_create_owned(&owner),
             connections: self.connections.get_or_create_owned(&owner),
             connects: self.connects.get_or_create_owned(&owner),
@@ -143,6 +146,31 @@ struct PerOp {
 
 /// A request that takes longer counts as a stall, because a guest notices it.
 pub const STALL: Duration = Duration::from_millis(100);
+
+/// A latency for each class of a report, with its count. Each lies at the same point between the
+/// bounds of its class, which is chosen so that their sum is the reported one.
+fn latencies(counts: &OpCounters) -> impl Iterator<Item = (Duration, u32)> {
+    /// A point that is at a bound could fall into the neighbouring bucket of a histogram.
+    const MARGIN: f64 = 0.001;
+    /// The upper bound of the last class, which has none.
+    const LONGEST: u64 = 60_000_000_000;
+
+    let bound = |class: usize| match class.checked_sub(1) {
+        None => 0.0,
+        Some(below) => LATENCY_BOUNDS.get(below).copied().unwrap_or(LONGEST) as f64,
+    };
+    let sum_at = |step: usize| -> f64 {
+        (step..).zip(counts.latencies).map(|(class, count)| bound(class) * f64::from(count)).sum()
+    };
+
+    let (lowest, highest) = (sum_at(0), sum_at(1));
+    let point = (counts.nanoseconds as f64 - lowest) / (highest - lowest).max(1.0);
+    let point = point.clamp(MARGIN, 1.0 - MARGIN);
+    (0..).zip(counts.latencies).map(move |(class, count)| {
+        let nanoseconds = bound(class) + point * (bound(class + 1) - bound(class));
+        (Duration::from_nanos(nanoseconds as u64), count)
+    })
+}
 
 /// The metrics of one thread.
 #[derive(Debug)]
@@ -169,6 +197,8 @@ pub struct Metrics {
     pub polls: Counter,
     /// Polls that found a request, so that the thread did not sleep.
     pub poll_hits: Counter,
+    /// Times that a queue was lent.
+    pub queue_loans: Counter,
     /// Requests that took longer than [`STALL`].
     pub stalls: Counter,
     /// Connected clients.
@@ -223,6 +253,18 @@ impl Metrics {
         }
         let data = if op.carries_data() { length } else { 0 };
         self.counts.borrow_mut().add(op, data, took, result.err());
+    }
+
+    /// Counts the requests of lent queues, as the gateway reports them. None of them has failed.
+    pub fn add(&self, counts: &LoanCounters) {
+        for (per_op, counts) in self.ops.iter().zip(&counts.ops) {
+            per_op.bytes.inc_by(counts.bytes);
+            for (took, count) in latencies(counts) {
+                per_op.requests.inc_by(count.into());
+                (0..count).for_each(|_| per_op.latency.observe(took.as_secs_f64()));
+                self.stalls.inc_by(if took > STALL { count.into() } else { 0 });
+            }
+        }
     }
 
     /// Passes `tell` what was counted since the last report. If it returns true, counting starts

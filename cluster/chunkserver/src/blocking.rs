@@ -3,8 +3,8 @@
 use futures_util::FutureExt;
 use std::io;
 
-/// Runs work that opens, renames or syncs files on a thread that may block. The runtime has very
-/// few of them.
+/// Runs work that opens, renames or syncs files, or computes for long, on a thread that may block.
+/// The runtime has very few of them.
 ///
 /// # Errors
 /// Those of `work`.

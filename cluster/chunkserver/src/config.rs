@@ -101,6 +101,10 @@ pub struct Config {
     /// lowers it to fill many files.
     #[serde(skip)]
     pub log_segment_min: u64,
+    /// No key of the file: one of so many reads skips the fast path, or with 0 none. For the
+    /// simulation.
+    #[serde(skip)]
+    pub general_read_every: u32,
     /// Limit for copying replicas, bytes per second, such as `100M`.
     #[serde(deserialize_with = "size::text")]
     pub snapshot_rate: String,
@@ -133,6 +137,7 @@ impl Default for Config {
             checkpoint_log: "64M".into(),
             log_segment: "64M".into(),
             log_segment_min: LOG_SEGMENT_MIN,
+            general_read_every: 0,
             snapshot_rate: "400M".into(),
             scrub_rate: "8M".into(),
         }

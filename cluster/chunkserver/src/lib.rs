@@ -17,6 +17,7 @@ pub mod compat;
 mod config;
 mod control;
 pub mod data_dir;
+pub mod decline;
 mod denial;
 pub mod metrics;
 pub mod replica;
@@ -176,6 +177,8 @@ impl Chunkserver {
             trust,
             budgets: Default::default(),
             tenant_relays: Default::default(),
+            buffers: Default::default(),
+            general_read_every: config.general_read_every,
             denial_lines: RateLimit::per_second(service::DENIAL_LINES).into(),
             stop: stop.clone(),
             tasks: tasks.clone(),

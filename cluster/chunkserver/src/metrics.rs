@@ -2,6 +2,7 @@
 //!
 //! Updated by every module that has something to count. Must not know: where metrics are served.
 
+use crate::decline::Decline;
 use crate::denial::Denial;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
@@ -22,6 +23,12 @@ struct RequestLabels {
     op: Text,
     /// `done`, or the name of the fault.
     outcome: Text,
+}
+
+impl RequestLabels {
+    fn of(op: ChunkOp, result: Result<(), Fault>) -> Self {
+        Self { op: Text(op.name()), outcome: Text(result.err().map_or("done", Fault::name)) }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -74,6 +81,17 @@ declare_metrics! {
         request_seconds: Family<OpLabels, Histogram, fn() -> Histogram>
             = Family::new_with_constructor(latency_histogram)
             => "request_seconds", "time to answer chunk requests";
+        /// The series of those two for reads that succeed.
+        done_reads: Counter
+            = requests.get_or_create_owned(&RequestLabels::of(ChunkOp::Read, Ok(())));
+        read_seconds: Histogram
+            = request_seconds.get_or_create_owned(&OpLabels { op: Text(ChunkOp::Read.name()) });
+        fast_reads: Counter => "fast_reads", "reads that the fast path has answered";
+        declined_reads: Family<[(&'static str, &'static str); 1], Counter>
+            => "declined_reads", "reads that the fast path has left to the general one, by reason";
+        /// Its series for each reason.
+        declines: [Counter; Decline::ALL.len()]
+            = Decline::ALL.map(|why| declined_reads.get_or_create_owned(&[("reason", why.label())]));
         frames: Family<[(&'static str, &'static str); 1], Counter>
             => "received_frames", "chunk requests and raft messages by transport";
         denied: Family<[(&'static str, &'static str); 1], Counter>
@@ -172,11 +190,21 @@ impl Metrics {
 
     /// Counts an answered request.
     pub fn answered(&self, op: ChunkOp, result: Result<(), Fault>, took: Duration) {
-        let op = Text(op.name());
-        let outcome = Text(result.err().map_or("done", Fault::name));
-        self.request_seconds
-            .get_or_create(&OpLabels { op: op.clone() })
-            .observe(took.as_secs_f64());
-        self.requests.get_or_create(&RequestLabels { op, outcome }).inc();
+        let labels = OpLabels { op: Text(op.name()) };
+        self.request_seconds.get_or_create(&labels).observe(took.as_secs_f64());
+        self.requests.get_or_create(&RequestLabels::of(op, result)).inc();
+    }
+
+    /// Counts a read that the fast path has answered with so many bytes.
+    pub fn answered_fast(&self, bytes: usize, took: Duration) {
+        self.read_seconds.observe(took.as_secs_f64());
+        self.done_reads.inc();
+        self.fast_reads.inc();
+        self.request_bytes.inc_by(bytes as u64);
+    }
+
+    /// Counts a read that the fast path leaves to the general one.
+    pub fn declined(&self, why: Decline) {
+        self.declines[why as usize].inc();
     }
 }

@@ -1,9 +1,11 @@
 //! The wire listener: chunk requests from gateways, raft messages from peers.
 //!
-//! [`Service::run`] accepts connections from start to shutdown. Must not know: what a request
+//! [`Service::run`] accepts connections from start to shutdown. Each chunk request is offered to
+//! [`fast_reads`] first, and else takes the general path. Must not know: what a request
 //! means. Invariants: `bounded` (connections, and requests per connection), `guest_cannot_crash_us`
 //! (a request that can not be decoded is refused, or the connection is closed).
 
+pub(crate) mod fast_reads;
 pub(crate) mod rejected_peers;
 pub(crate) mod relay;
 mod rights;
@@ -13,6 +15,7 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, Outcome, Served};
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
+use fast_reads::{Call, FastReads, SpareBuffers};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rejected_peers::RejectedPeers;
 use rights::{ROLES, Rights};
@@ -20,8 +23,9 @@ use spline_process::resource_shortage::Shortage;
 use spline_trust::{Peer, RateLimit, Stream, TenantTerms, Trust};
 use spline_types::{ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable};
 use spline_wire::chunk_messages::{Reply, decode_request_with, encode_extents};
-use spline_wire::tenant_budget::{Charge, TenantBudgets};
+use spline_wire::tenant_budget::TenantBudgets;
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -63,6 +67,10 @@ pub(crate) struct Service {
     pub budgets: TenantBudgets,
     /// The connections that are relayed for each tenant.
     pub tenant_relays: relay::TenantRelays,
+    /// For the fast path.
+    pub buffers: SpareBuffers,
+    /// See [`Config::general_read_every`](crate::Config::general_read_every).
+    pub general_read_every: u32,
     /// Ends the service.
     pub stop: CancellationToken,
     /// Tasks of connections. Each executes its own requests, which saves a task for each.
@@ -149,6 +157,8 @@ impl Service {
 
         let mut receiver = self.budgets.meter(peer.tenant(), &sender, receiver);
         let mut running = FuturesUnordered::new();
+        let mut fast = FastReads::new(self, &sender, rights);
+        let general = |call| self.chunk_request(call, &sender, &peer, rights);
         let mut stopped = std::pin::pin!(self.stop.cancelled());
         let mut withdrawn = std::pin::pin!(self.copysets.host().withdrawn());
         let ended = loop {
@@ -156,10 +166,14 @@ impl Service {
                 biased;
                 () = &mut stopped => break Ok(()),
                 Some(()) = running.next() => continue,
+                declined = poll_fn(|cx| fast.poll(cx)), if !fast.is_empty() => {
+                    running.extend(declined.map(general));
+                    continue;
+                }
                 () = &mut withdrawn => {
                     // The end of the connection tells the caller that their outcome is unknown, and
                     // it asks another replica.
-                    if !running.is_empty() {
+                    if !running.is_empty() || !fast.is_empty() {
                         sender.close();
                         break Ok(());
                     }
@@ -178,13 +192,13 @@ impl Service {
             frames.inc();
             match frame.kind {
                 Kind::ChunkRequest => {
-                    running.push(self.chunk_request(frame, charge, &sender, &peer, rights))
+                    running.extend(fast.offer(Call { frame, charge }).map(general))
                 }
                 Kind::RaftRequest => self.copysets.host().handle_if(frame, &sender, |group| {
                     let copyset = CopysetId::new(group.0);
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
                 }),
-                Kind::Relay if running.is_empty() => {
+                Kind::Relay if running.is_empty() && fast.is_empty() => {
                     drop(charge);
                     let caller = (peer.address.ip(), rights);
                     let relaying = relay::serve(
@@ -217,13 +231,15 @@ impl Service {
         // A change that was proposed must keep its reserved space until it is applied.
         drop(receiver);
         while running.next().await.is_some() {}
+        while let Some(declined) = poll_fn(|cx| fast.poll(cx)).await {
+            general(declined).await;
+        }
         ended
     }
 
     async fn chunk_request(
         &self,
-        frame: Frame,
-        charge: Charge,
+        Call { frame, charge }: Call,
         sender: &FrameSender,
         peer: &Peer,
         rights: Rights,

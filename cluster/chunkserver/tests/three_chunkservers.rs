@@ -259,7 +259,7 @@ impl Client {
                 let call = caller.call(Kind::ChunkRequest, meta, payload, deadline).await;
                 let Ok(frame) = call else { continue };
                 match Reply::decode(&frame.meta).expect("decodes").result {
-                    Ok(()) => return Ok(frame.into_payload()),
+                    Ok(()) => return Ok(frame.payload),
                     Err(Fault::Unavailable(Unavailable::NotLeader | Unavailable::Unreachable)) => {}
                     Err(fault) => return Err(fault),
                 }

@@ -132,10 +132,15 @@ impl Eras {
         is_cut
     }
 
+    /// Whether [`Eras::released`] may have to wait.
+    pub(crate) fn may_hold(&self) -> bool {
+        self.may_hold.load(Ordering::SeqCst)
+    }
+
     /// Waits until an answer that is complete now may be given, and returns how long it was held. A
     /// later cut does not hold it: it lies before that one.
     pub(crate) async fn released(&self) -> Option<Duration> {
-        if !self.may_hold.load(Ordering::SeqCst) {
+        if !self.may_hold() {
             return None;
         }
         let mut cuts = self.cut.subscribe();

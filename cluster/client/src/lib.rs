@@ -18,6 +18,8 @@
 //! metadata must be told. `waiting_requests` shows a caller which copysets hold it up, and
 //! `wait_report` tells the metadata server.
 //!
+//! Usual reads skip most of that: `volume::fast_reads` sends them from a table.
+//!
 //! `local_reads` decides which reads go to a follower on this host. `parent_cache` keeps what the
 //! clones of one snapshot read.
 //!
@@ -75,6 +77,7 @@ pub use snapshot_reader::SnapshotReader;
 pub use span::{Span, SpanAnswer};
 pub use spline_wire::chunk_messages::EndedSessions;
 pub use takeover_waiter::Waiter;
+pub use volume::fast_reads::{EndedRead, FastRead, FastReads};
 pub use volume_client::VolumeClient;
 pub use volume_writer::{FileSystemSession, VolumeWriter};
 pub use waiting_requests::{SilentServer, VolumeWait, Waits};

@@ -55,7 +55,7 @@ declare_metrics! {
             => "request_seconds", "Time from a span's start to its answer, retries included";
         latency: [Histogram; OPS.len()]
             = OPS.map(|op| latencies.get_or_create(&OpLabel { op: op.name() }).clone());
-        inflight: Gauge<i64, AtomicI64> => "inflight", "Spans that wait for an answer";
+        pub(crate) inflight: Gauge<i64, AtomicI64> => "inflight", "Spans that wait for an answer";
         faults: Family<FaultLabel, Counter> => "faults", "Spans answered with a fault";
         retries: Family<ReasonLabel, Counter>
             => "retries", "Attempts that were made again, by reason";
@@ -90,6 +90,9 @@ declare_metrics! {
             => "cover_hits",
             "Times that it did so without a round trip, because the cover was known";
 
+        pub(crate) fast_reads: Counter => "fast_reads", "Reads that the fast path has answered";
+        pub(crate) repeated_reads: Counter
+            => "repeated_reads", "Reads that the fast path has sent, and then left to the general one";
         pub(crate) local_reads: Counter
             => "local_reads", "Reads that a follower on this host has answered";
         pub(crate) local_refusals: Counter

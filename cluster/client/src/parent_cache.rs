@@ -79,11 +79,12 @@ pub(crate) struct CachedParent {
 }
 
 /// A read that may be cached.
-pub(crate) struct CachedRead<'a> {
-    cache: &'a ParentCache,
+#[derive(Clone)]
+pub(crate) struct CachedRead {
+    cache: Arc<ParentCache>,
     first: BlockKey,
     /// The whole blocks that contain `range`.
-    blocks: ChunkRange,
+    pub(crate) blocks: ChunkRange,
     range: ChunkRange,
 }
 
@@ -148,7 +149,7 @@ impl State {
 
 impl CachedParent {
     /// `None` if the read passes the cache.
-    pub(crate) fn read(&self, chunk: ChunkIndex, range: ChunkRange) -> Option<CachedRead<'_>> {
+    pub(crate) fn read(&self, chunk: ChunkIndex, range: ChunkRange) -> Option<CachedRead> {
         let start = range.offset() - range.offset() % BLOCK;
         let blocks = ChunkRange::new(start, range.end().next_multiple_of(BLOCK) - start)?;
         let in_volume = blocks.in_volume(chunk);
@@ -156,11 +157,11 @@ impl CachedParent {
         let fits = (1..=READ_BYTES_MAX).contains(&range.length()) && in_volume.end() <= self.size;
 
         let first = BlockKey { snapshot: self.snapshot, offset: in_volume.offset() };
-        fits.then_some(CachedRead { cache: &self.cache, first, blocks, range })
+        fits.then(|| CachedRead { cache: Arc::clone(&self.cache), first, blocks, range })
     }
 }
 
-impl CachedRead<'_> {
+impl CachedRead {
     /// Returns the data from memory, or else as `fetch` reads it. Equal reads at the same time
     /// share one fetch.
     pub(crate) async fn or_fetch<F: Future<Output = Result<Bytes, Fault>>>(
@@ -181,15 +182,21 @@ impl CachedRead<'_> {
             }
         }
 
-        let blocks = if let Some(blocks) = cached {
-            metrics.cache_hits.inc();
-            blocks
-        } else {
-            metrics.cache_misses.inc();
-            fetch(self.blocks).await.inspect(|blocks| self.put(blocks))?
-        };
+        match cached {
+            Some(data) => {
+                metrics.cache_hits.inc();
+                Ok(data)
+            }
+            None => {
+                metrics.cache_misses.inc();
+                Ok(self.put(fetch(self.blocks).await?))
+            }
+        }
+    }
+
+    fn range_in(&self, blocks: Bytes) -> Bytes {
         let skipped = (self.range.offset() - self.blocks.offset()) as usize;
-        Ok(blocks.slice(skipped..skipped + self.range.length() as usize))
+        blocks.slice(skipped..skipped + self.range.length() as usize)
     }
 
     fn keys(&self) -> impl Iterator<Item = BlockKey> {
@@ -198,41 +205,48 @@ impl CachedRead<'_> {
         (0..self.blocks.length()).step_by(BLOCK as usize).map(key)
     }
 
-    fn cached(&self) -> Option<Bytes> {
+    /// The data, if it is in memory.
+    pub(crate) fn cached(&self) -> Option<Bytes> {
         let mut state = self.cache.state.lock();
         let blocks: Vec<Bytes> = self.keys().map(|key| state.get(key)).collect::<Option<_>>()?;
         drop(state);
-        Some(if let [only] = &blocks[..] { only.clone() } else { blocks.concat().into() })
+        Some(self.range_in(if let [only] = &blocks[..] {
+            only.clone()
+        } else {
+            blocks.concat().into()
+        }))
     }
 
-    fn put(&self, blocks: &[u8]) {
+    /// Keeps the blocks that were fetched, and returns the data.
+    pub(crate) fn put(&self, blocks: Bytes) -> Bytes {
         // Copies, because a part of a reply would keep all of its buffer.
         let copies =
             Vec::from_iter(blocks.chunks_exact(BLOCK as usize).map(Bytes::copy_from_slice));
         let mut state = self.cache.state.lock();
         self.keys().zip(copies).for_each(|(key, data)| state.put(key, data, self.cache.limit));
+        self.range_in(blocks)
     }
 
     /// The error is the channel of an equal read that is under way.
-    fn begin_fetch(&self) -> Result<Fetching<'_>, watch::Receiver<()>> {
+    pub(crate) fn begin_fetch(&self) -> Result<Fetching, watch::Receiver<()>> {
         match self.cache.state.lock().fetches.entry((self.first, self.blocks)) {
             Entry::Occupied(other) => Err(other.get().clone()),
             Entry::Vacant(place) => {
                 let (_open, closed) = watch::channel(());
                 place.insert(closed);
-                Ok(Fetching { read: self, _open })
+                Ok(Fetching { read: self.clone(), _open })
             }
         }
     }
 }
 
 /// Lets equal reads wait, until it is dropped.
-struct Fetching<'a> {
-    read: &'a CachedRead<'a>,
+pub(crate) struct Fetching {
+    pub(crate) read: CachedRead,
     _open: watch::Sender<()>,
 }
 
-impl Drop for Fetching<'_> {
+impl Drop for Fetching {
     fn drop(&mut self) {
         self.read.cache.state.lock().fetches.remove(&(self.read.first, self.read.blocks));
     }

@@ -3,6 +3,8 @@
 mod chunk;
 pub(crate) mod mds;
 
+pub(crate) use chunk::answer_in;
+
 use crate::config::ClientConfig;
 use crate::eras::SessionEra;
 use crate::mds_types::{MetaError, RouteUpdate};
@@ -12,6 +14,7 @@ use bytes::Bytes;
 use spline_process::clock::Moment;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
 use spline_wire::chunk_messages::RequestTerms;
+use spline_wire::{PostedCall, ReplyList};
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -66,6 +69,18 @@ impl Transport {
     /// See [`ClusterClient::relayed`](crate::ClusterClient::relayed).
     pub(crate) fn relayed(&self) -> BTreeMap<ChunkserverId, ChunkserverId> {
         self.chunks.relayed()
+    }
+
+    /// Sends a read whose reply arrives in a list. `None` if that would have to wait.
+    pub(crate) fn post(
+        &self,
+        to: SocketAddr,
+        command: &ChunkCommand,
+        terms: RequestTerms,
+        replies: &ReplyList,
+        tag: u64,
+    ) -> Option<PostedCall> {
+        self.chunks.post(to, command, terms, replies, tag)
     }
 
     /// Connects to chunkservers, all at the same time, for `limit` at most.

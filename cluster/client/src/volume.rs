@@ -5,6 +5,7 @@
 //! the policy's time is over (`fail-after`), or when the session ends.
 
 pub(crate) mod clone_layers;
+pub(crate) mod fast_reads;
 mod local_replica;
 
 use crate::attempt::Attempts;
@@ -16,7 +17,7 @@ use crate::local_reads::LocalReads;
 use crate::metrics::Metrics;
 use crate::parent_cache::CachedParent;
 use crate::range_lock::RangeLocks;
-use crate::retry::{Answer, Backoff, Reason, Step, judge};
+use crate::retry::{Answer, Backoff, Outcome, Reason, Step, judge};
 use crate::route::Routes;
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Network;
@@ -24,7 +25,7 @@ use crate::unsynced_changes::{Change, UnsyncedChanges};
 use crate::waiting_requests::{SilentServer, Wait, Waits};
 use bytes::Bytes;
 use clone_layers::bitmap_cache::BitmapCache;
-use local_replica::SentChange;
+use local_replica::{GrantRequest, SentChange};
 use spline_keys::VolumeKey;
 use spline_types::lock::Mutex;
 use spline_types::space::SpacePriority;
@@ -193,8 +194,19 @@ impl<N: Network> Session<N> {
     }
 
     /// All that the span writes has its `priority`, also the edges that it copies up or encrypts.
-    pub(crate) async fn execute_with(
+    pub(crate) fn execute_with(
         &self,
+        priority: SpacePriority,
+        span: Span,
+        payload: Vec<Bytes>,
+    ) -> impl Future<Output = Result<SpanAnswer, Fault>> {
+        self.execute_since(None, priority, span, payload)
+    }
+
+    /// The policy's time counts from `started`, or else from now.
+    pub(crate) async fn execute_since(
+        &self,
+        started: Option<Instant>,
         priority: SpacePriority,
         span: Span,
         payload: Vec<Bytes>,
@@ -204,7 +216,7 @@ impl<N: Network> Session<N> {
         }
 
         // The wait for the lock counts too. Those before it in the queue give up earlier.
-        let give_up_at = self.give_up_at(Instant::now());
+        let give_up_at = self.give_up_at(started.unwrap_or_else(Instant::now));
         let range = if self.key.is_some() { whole_units(span.range) } else { span.range };
         let range = range.in_volume(span.chunk.index);
         let _lock = if span.op.modifies() { Some(self.changes.lock(range).await) } else { None };
@@ -358,10 +370,7 @@ impl<N: Network> Session<N> {
                             progress.patience = WORKER_ATTEMPT_MAX.min(2 * progress.patience);
                         }
                     }
-                    self.routes.doubt(span.copyset, server);
-                    if let Some(leader) = leader_hint.filter(|&leader| leader != server) {
-                        self.routes.note_leader(span.copyset, leader);
-                    }
+                    self.turn_from(span.copyset, server, leader_hint);
                     tracing::debug!(
                         chunk = %span.chunk,
                         copyset = %span.copyset,
@@ -425,29 +434,19 @@ impl<N: Network> Session<N> {
         };
 
         let deadline = until(progress.patience, progress.give_up_at);
-        let mut outcome = if self.network.is_banned(server) {
+        let outcome = if self.network.is_banned(server) {
             Err(CallError::NotSent("the chunkserver is banned".into()))
         } else {
             self.network.attempt(address, &command, terms, payload.to_vec(), deadline).await
         };
-        if let Ok(answer) = &outcome {
-            if attempt.is_some() {
-                self.note_evidence(span, answer);
-            }
-            // After the note. An inquiry follows the ban, so it sees every change that passes here.
-            if self.network.is_banned(server) {
-                outcome = Err(CallError::Lost("the chunkserver was banned meanwhile".into()));
-            }
+        if let (Ok(answer), Some(_)) = (&outcome, &attempt) {
+            self.note_evidence(span, answer);
         }
 
+        // After the note. An inquiry follows the ban, so it sees every change that passes here.
+        let outcome = self.heed(span, server, outcome, grant_request.as_ref());
         if let Ok(answer) = &outcome {
             progress.index = answer.replication.map(|replication| replication.answered.index);
-            if let Some((request, applied)) = grant_request.zip(answer.grant) {
-                self.note_grant(span, &request, applied);
-            }
-            if answer.result.is_ok() {
-                self.routes.note_leader(copyset, server);
-            }
         }
 
         let judgement = judge(op, outcome);
@@ -461,6 +460,36 @@ impl<N: Network> Session<N> {
             progress.abandoned = Some(fence.seq);
         }
         judgement.step
+    }
+
+    /// Learns from the answer of a presumed leader, unless that is banned by now.
+    fn heed(
+        &self,
+        span: &Span,
+        server: ChunkserverId,
+        outcome: Outcome,
+        grant_request: Option<&GrantRequest>,
+    ) -> Outcome {
+        let answer = outcome?;
+        if self.network.is_banned(server) {
+            return Err(CallError::Lost("the chunkserver was banned meanwhile".into()));
+        }
+
+        if let Some((request, applied)) = grant_request.zip(answer.grant) {
+            self.note_grant(span, request, applied);
+        }
+        if answer.result.is_ok() {
+            self.routes.note_leader(span.copyset, server);
+        }
+        Ok(answer)
+    }
+
+    /// Notes that a server does not answer as leader, and whom it has named.
+    fn turn_from(&self, copyset: CopysetId, server: ChunkserverId, hint: Option<ChunkserverId>) {
+        self.routes.doubt(copyset, server);
+        if let Some(leader) = hint.filter(|&leader| leader != server) {
+            self.routes.note_leader(copyset, leader);
+        }
     }
 
     fn note_evidence(&self, span: &Span, answer: &Answer) {

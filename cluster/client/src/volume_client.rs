@@ -10,6 +10,7 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::Backoff;
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Transport;
+use crate::volume::fast_reads::{FastRead, FastReads};
 use crate::volume::{SLOW, Session, Unsynced, Writers, passed, until};
 use bytes::Bytes;
 use spline_types::space::SpacePriority;
@@ -101,6 +102,20 @@ impl VolumeClient {
         payload: Vec<Bytes>,
     ) -> Result<SpanAnswer, Fault> {
         self.session.execute_with(priority, span, payload).await
+    }
+
+    /// A new table for reads in the fast path. Must be used on the calling thread's runtime.
+    pub fn fast_reads(&self) -> FastReads {
+        FastReads::new(Arc::clone(&self.session))
+    }
+
+    /// Executes a read for which the fast path has no data. The time that it took there counts.
+    ///
+    /// # Errors
+    /// As [`VolumeClient::execute`].
+    pub async fn repeat(&self, read: FastRead) -> Result<Bytes, Fault> {
+        let (started, priority) = (Some(read.started), SpacePriority::Guest);
+        self.session.execute_since(started, priority, read.span, Vec::new()).await?.into_data()
     }
 
     /// Lets the metadata server cut the volume, until the session ends. Called once, when no older

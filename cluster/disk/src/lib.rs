@@ -7,6 +7,7 @@
 //! `thread_pool_engine` where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has
 //! the memory that direct IO needs, `direct_file` opens files for it. `service_time` measures the
 //! disk, and `hang_probe` gives it something to measure. `checksum` protects what is stored.
+//! `read_list` is the way into the queue for reads that have no future.
 
 mod aligned_buffer;
 mod checksum;
@@ -15,6 +16,7 @@ mod hang_probe;
 mod io_thread;
 mod metrics;
 mod queue;
+mod read_list;
 mod request;
 mod service_time;
 mod thread_pool_engine;
@@ -26,6 +28,7 @@ pub use direct_file::{open_direct, wait_for_writes};
 pub use hang_probe::Probe;
 pub use io_thread::{Engine, IoThread};
 pub use queue::{Access, AccessKind, DiskQueue};
+pub use read_list::{EndedRead, FileRange, ReadList};
 pub use service_time::DiskSpeed;
 
 #[cfg(test)]

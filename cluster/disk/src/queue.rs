@@ -2,7 +2,7 @@
 //! engine is behind it.
 
 use crate::metrics::Metrics;
-use crate::request::{Operation, PendingRequests, Request};
+use crate::request::{Done, Operation, PendingRequests, Request};
 use crate::service_time::{DiskSpeed, Timing};
 use crate::service_time::{TimingGuard, lock};
 use crate::{ALIGNMENT, AlignedBuffer};
@@ -142,6 +142,22 @@ impl DiskQueue {
         Ok(into)
     }
 
+    /// Hands a read to the engine. With injected faults it fails, and is repeated the usual way.
+    pub(crate) fn begin_read(
+        &self,
+        file: Arc<File>,
+        at: u64,
+        operation: Operation,
+        done: Done,
+        now: Instant,
+    ) {
+        let (Operation::Read { bytes, .. }, None) = (&operation, &self.faults) else { return };
+        self.metrics.reads.inc();
+        let _timing = self.time(AccessKind::Read, *bytes, now);
+        // A request that is not taken drops its sender.
+        let _ = self.others.send(Request { file, at, operation, done, _timing });
+    }
+
     /// Writes `data` from `at` on. It is copied first if its memory is not aligned.
     ///
     /// # Errors
@@ -223,9 +239,13 @@ impl DiskQueue {
         Ok(())
     }
 
+    fn time(&self, kind: AccessKind, bytes: usize, now: Instant) -> TimingGuard {
+        let ticket = lock(&self.timing).begin(kind, bytes, now);
+        TimingGuard(Arc::clone(&self.timing), ticket)
+    }
+
     async fn admit(&self, access: Access) -> io::Result<(usize, TimingGuard)> {
-        let ticket = lock(&self.timing).begin(access.kind, access.bytes, Instant::now());
-        let timed = TimingGuard(Arc::clone(&self.timing), ticket);
+        let timed = self.time(access.kind, access.bytes, Instant::now());
         match &self.faults {
             Some(faults) => Ok((faults(access).await?.min(access.bytes), timed)),
             None => Ok((access.bytes, timed)),
@@ -240,7 +260,8 @@ impl DiskQueue {
         operation: Operation,
         _timing: TimingGuard,
     ) -> io::Result<(usize, AlignedBuffer)> {
-        let (done, outcome) = oneshot::channel();
+        let (caller, outcome) = oneshot::channel();
+        let done = Done::Caller(caller);
         // A request that is not taken drops its sender.
         let _ = lane.send(Request { file: Arc::clone(file), at, operation, done, _timing });
 

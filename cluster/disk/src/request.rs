@@ -2,6 +2,7 @@
 //! harm.
 
 use crate::AlignedBuffer;
+use crate::read_list::Reporter;
 use crate::service_time::TimingGuard;
 use bytes::Bytes;
 use std::fs::File;
@@ -26,9 +27,14 @@ pub(crate) struct Request {
     pub(crate) file: Arc<File>,
     pub(crate) at: u64,
     pub(crate) operation: Operation,
-    /// Gets the bytes transferred, and the buffer of a read.
-    pub(crate) done: oneshot::Sender<(io::Result<usize>, AlignedBuffer)>,
+    pub(crate) done: Done,
     pub(crate) _timing: TimingGuard,
+}
+
+/// Who gets the bytes transferred, and the buffer of a read.
+pub(crate) enum Done {
+    Caller(oneshot::Sender<(io::Result<usize>, AlignedBuffer)>),
+    List(Reporter),
 }
 
 /// The requests that wait for an engine. Each has a caller that waits for it, and the callers have
@@ -53,7 +59,10 @@ impl Request {
             unsafe { buffer.advance(*result.as_ref().unwrap_or(&0)) };
         }
 
-        // The caller may have stopped waiting.
-        let _ = self.done.send((result, buffer));
+        match self.done {
+            // The caller may have stopped waiting.
+            Done::Caller(caller) => drop(caller.send((result, buffer))),
+            Done::List(reporter) => reporter.report(buffer),
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! service time does not.
 
 use crate::AccessKind;
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -55,11 +55,19 @@ pub(crate) struct Ticket {
     units: u64,
 }
 
+/// When a request began.
+struct Begun {
+    number: u64,
+    since: Instant,
+    /// [`Requests::done`] at that time.
+    done: u64,
+}
+
 /// The requests of one kind.
 #[derive(Default)]
 struct Requests {
-    /// When each began, and `done` at that time.
-    pending: BTreeMap<u64, (Instant, u64)>,
+    /// Oldest first.
+    pending: VecDeque<Begun>,
     /// Units of work that have ended.
     done: u64,
     last_end: Option<Instant>,
@@ -68,13 +76,13 @@ struct Requests {
 impl Requests {
     /// The age of the oldest one, and the service time since it began.
     fn oldest(&self, now: Instant) -> Option<(Duration, Duration)> {
-        let (_, (since, done)) = self.pending.first_key_value()?;
+        let Begun { since, done, .. } = self.pending.front()?;
         let age = now.saturating_duration_since(*since);
         Some((age, age / (self.done - done + 1).min(PASSED_MAX) as u32))
     }
 
     fn silent_for(&self, now: Instant) -> Duration {
-        let since = self.pending.first_key_value().map(|(_, (since, _))| *since);
+        let since = self.pending.front().map(|oldest| oldest.since);
         since.map_or(Duration::ZERO, |since| {
             now.saturating_duration_since(since.max(self.last_end.unwrap_or(since)))
         })
@@ -109,14 +117,14 @@ impl Timing {
         self.count_until(now);
         self.next += 1;
         let requests = &mut self.kinds[kind as usize];
-        requests.pending.insert(self.next, (now, requests.done));
+        requests.pending.push_back(Begun { number: self.next, since: now, done: requests.done });
         Ticket { kind, number: self.next, units: 1 + (bytes / BYTES_PER_UNIT) as u64 }
     }
 
     pub(crate) fn end(&mut self, Ticket { kind, number, units }: Ticket, now: Instant) {
         self.count_until(now);
         let requests = &mut self.kinds[kind as usize];
-        requests.pending.remove(&number);
+        requests.pending.remove(requests.pending.partition_point(|it| it.number < number));
         requests.done += units;
         requests.last_end = Some(now);
         self.units += if kind == AccessKind::Sync { 0 } else { units };

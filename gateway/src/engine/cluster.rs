@@ -7,6 +7,7 @@
 
 mod background;
 pub(crate) mod fanout;
+pub(crate) mod fast_reads;
 mod fencing;
 mod handover;
 mod lease_renewal;
@@ -22,6 +23,7 @@ use crate::config::Config;
 use background::InBackground;
 use bytes::Bytes;
 use fanout::Chunks;
+use fast_reads::FastReads;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use handover::Handover;
@@ -443,12 +445,14 @@ impl ClusterSession {
         spline_client::Span { copyset, chunk, op, range: span.range }
     }
 
-    /// Notices in the answer to a request that a newer session exists.
-    #[inline]
-    fn note_answer(&self, answer: &Result<EngineAnswer, Fault>) {
-        if *answer == Err(Fault::Fenced) && !self.handover.is_committed() {
+    /// Notices in the answer to a request that a newer session exists, and holds the answer back
+    /// during a cut.
+    async fn conclude(&self, answer: Result<EngineAnswer, Fault>) -> Result<EngineAnswer, Fault> {
+        if answer == Err(Fault::Fenced) && !self.handover.is_committed() {
             self.lose();
         }
+        self.client.released().await;
+        answer
     }
 
     /// Marks the session as lost to a newer one: every later request fails.
@@ -566,10 +570,16 @@ impl Engine for ClusterEngine {
         let session = Arc::clone(&self.session);
         Box::pin(async move {
             let answer = fanout::execute(&*session, request, payload).await;
-            session.note_answer(&answer);
-            session.client.released().await;
-            answer
+            session.conclude(answer).await
         })
+    }
+
+    fn takes_queues(&self) -> bool {
+        true
+    }
+
+    fn fast_reads(&self) -> Option<FastReads> {
+        Some(FastReads::new(&self.session))
     }
 
     fn execute_in_background(
@@ -580,9 +590,7 @@ impl Engine for ClusterEngine {
         let chunks = InBackground { session: Arc::clone(&self.session) };
         Box::pin(async move {
             let answer = fanout::execute(&chunks, request, payload).await;
-            chunks.session.note_answer(&answer);
-            chunks.session.client.released().await;
-            answer
+            chunks.session.conclude(answer).await
         })
     }
 

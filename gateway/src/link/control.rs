@@ -7,8 +7,9 @@
 
 use super::ContractViolation;
 use crate::link::memory_regions::REGIONS_MAX;
+use spline_link::queue_loan::{LOAN_BYTES_MAX, QUEUE_FDS, QUEUES_MAX, QueueLoan};
 use spline_link::shared_memory::SharedMemory;
-use spline_link::{HEADER_BYTES, Header, Message, fd_passing};
+use spline_link::{HEADER_BYTES, Header, LoanCounters, Message, fd_passing};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,13 +19,14 @@ use tokio::net::UnixStream;
 
 /// Size of one read, bytes: more frames than usually arrive at once.
 const READ_BYTES: usize = 4096;
-/// Most bytes that wait for a nebd that does not read. Only sizes and farewells are sent here.
-/// Further frames are dropped: a nebd that has not read thousands of them reads none.
+/// Most bytes that wait for a nebd that does not read. Further frames are dropped: a nebd that has
+/// not read thousands of them reads none.
 const UNSENT_MAX: usize = 64 << 10;
 
 /// Most bytes that are read before their frames are processed: enough to announce every region that
-/// a link may have.
-const UNREAD_MAX: usize = 2 * REGIONS_MAX * HEADER_BYTES;
+/// a link may have, and to lend every queue.
+const UNREAD_MAX: usize =
+    2 * REGIONS_MAX * HEADER_BYTES + QUEUES_MAX as usize * (HEADER_BYTES + LOAN_BYTES_MAX);
 
 /// A message from nebd.
 pub(super) enum Incoming {
@@ -32,6 +34,10 @@ pub(super) enum Incoming {
     Region(u32, SharedMemory),
     /// Requests no longer use this memory.
     RegionGone(u32),
+    /// nebd lends a queue.
+    LendQueue(Box<QueueLoan>, [OwnedFd; QUEUE_FDS]),
+    /// It wants this queue back.
+    RecallQueue(u16),
     /// nebd ends, and gives the volume back.
     Detach,
     /// The socket was closed.
@@ -71,9 +77,14 @@ impl Control {
     ) -> Poll<Result<Incoming, ContractViolation>> {
         loop {
             if let Some((head, rest)) = self.partial.split_first_chunk::<HEADER_BYTES>() {
-                let message = Header::decode(head)?.message;
-                self.partial = rest.to_vec();
-                return Poll::Ready(self.understand(message));
+                let Header { message, payload } = Header::decode(head)?;
+                // No other frame with a payload is allowed, so none is waited for.
+                let payload = if message == Message::LendQueue { payload as usize } else { 0 };
+                if let Some((payload, rest)) = rest.split_at_checked(payload) {
+                    let payload = payload.to_vec();
+                    self.partial = rest.to_vec();
+                    return Poll::Ready(self.understand(message, &payload));
+                }
             }
             match ready!(self.poll_read(cx))? {
                 0 => return Poll::Ready(Ok(Incoming::Closed)),
@@ -82,26 +93,36 @@ impl Control {
         }
     }
 
-    fn understand(&mut self, message: Message) -> Result<Incoming, ContractViolation> {
+    fn understand(
+        &mut self,
+        message: Message,
+        payload: &[u8],
+    ) -> Result<Incoming, ContractViolation> {
         match message {
             Message::Region { number, offset, length } => {
-                let file =
-                    self.fds.pop_front().ok_or_else(|| self.why_without_descriptor(number))?;
+                let file = self.descriptor(ContractViolation::Region(number))?;
                 Ok(Incoming::Region(number, SharedMemory::map(file, offset, length)?))
             }
             Message::RegionGone { number } => Ok(Incoming::RegionGone(number)),
+            Message::LendQueue => {
+                let loan = Box::new(QueueLoan::decode(payload)?);
+                let mut next = || self.descriptor(ContractViolation::Queue(loan.queue));
+                let fds = [next()?, next()?, next()?];
+                Ok(Incoming::LendQueue(loan, fds))
+            }
+            Message::RecallQueue { queue } => Ok(Incoming::RecallQueue(queue)),
             Message::Detach => Ok(Incoming::Detach),
             _ => Err(ContractViolation::Direction),
         }
     }
 
-    /// Finds out why the descriptor of a region is missing: nebd has sent none, or this process has
-    /// reached its limit on open files.
-    fn why_without_descriptor(&self, region: u32) -> ContractViolation {
-        self.stream
-            .as_fd()
-            .try_clone_to_owned()
-            .map_or_else(ContractViolation::NoDescriptor, |_| ContractViolation::Region(region))
+    /// The next descriptor. If it is missing, nebd has sent none, which is `violation`, or this
+    /// process has reached its limit on open files.
+    fn descriptor(&mut self, violation: ContractViolation) -> Result<OwnedFd, ContractViolation> {
+        self.fds.pop_front().ok_or_else(|| {
+            let spare = self.stream.as_fd().try_clone_to_owned();
+            spare.map_or_else(ContractViolation::NoDescriptor, |_| violation)
+        })
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
@@ -140,6 +161,20 @@ impl Control {
         }
     }
 
+    /// Queues a report of lent queues, unless many frames wait: reports must not crowd out the return of
+    /// a queue. Returns whether it did.
+    pub(super) fn push_counts(&mut self, counts: &LoanCounters) -> bool {
+        let has_room = self.out.len() < UNSENT_MAX / 2;
+        if has_room {
+            let payload = counts.encode();
+            self.out.extend(
+                Header { message: Message::Counts, payload: payload.len() as u32 }.encode(),
+            );
+            self.out.extend(payload);
+        }
+        has_room
+    }
+
     /// Returns whether everything that was queued is written.
     pub(super) fn is_flushed(&self) -> bool {
         self.out.is_empty()
@@ -172,8 +207,8 @@ fn read(
     let count = fd_passing::receive(stream.as_fd(), &mut bytes, &mut came)?;
     partial.extend_from_slice(&bytes[..count]);
     fds.extend(came);
-    // A frame has one descriptor at most.
-    if fds.len() > partial.len() / HEADER_BYTES + 1 {
+    // A whole frame has at most one descriptor for each half of a header.
+    if fds.len() > 2 * partial.len() / HEADER_BYTES + QUEUE_FDS {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "descriptors that belong to no frame",

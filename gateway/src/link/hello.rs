@@ -99,6 +99,7 @@ pub(super) async fn greet(
             let caller = Caller { instance: hello.instance, access, socket: Some(socket), ring };
             match join(&hello, shown.as_ref(), caller, links).await {
                 Ok((mut membership, alias)) => {
+                    membership.predecessors_dropped_queues().await;
                     match lend(&mut membership, &hello, version, access, shown).await {
                         Ok(None) => Ok((membership, alias, version, carrier, None)),
                         Ok(Some(lent)) => {

@@ -23,12 +23,15 @@ const REGIONS_IN_ALL_MAX: usize = spline_link::sigbus_guard::GUARDS_MAX;
 static REGIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// A region, counted as long as it is mapped.
-struct Region(SharedMemory);
+struct Region(Arc<SharedMemory>);
 
 impl Region {
     fn new(memory: SharedMemory) -> Option<Self> {
         let more = |count: usize| (count < REGIONS_IN_ALL_MAX).then_some(count + 1);
-        REGIONS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok().map(|_| Self(memory))
+        REGIONS
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .ok()
+            .map(|_| Self(Arc::new(memory)))
     }
 }
 
@@ -68,7 +71,7 @@ impl Regions {
 
     /// All regions, sorted by number.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (u32, &SharedMemory)> {
-        self.list.iter().map(|(number, region)| (*number, &region.0))
+        self.list.iter().map(|(number, region)| (*number, &*region.0))
     }
 
     fn find(&self, number: u32) -> Option<usize> {
@@ -78,6 +81,11 @@ impl Regions {
             [_, (second, _), ..] if *second == number => Some(1),
             list => list.binary_search_by_key(&number, |(number, _)| *number).ok(),
         }
+    }
+
+    /// The region with this number. It counts against the limits only while a table has it.
+    pub(crate) fn get(&self, number: u32) -> Option<&Arc<SharedMemory>> {
+        self.find(number).map(|at| &self.list[at].1.0)
     }
 
     /// Whether there is a region with this number.
@@ -122,8 +130,7 @@ impl SharedData {
         let mut len = 0;
         for piece in pieces {
             let outside = NotShared(*piece);
-            let memory =
-                regions.find(piece.region).map(|at| &regions.list[at].1.0).ok_or(outside)?;
+            let memory = regions.get(piece.region).ok_or(outside)?;
             memory.pointer(piece.offset, piece.length as usize).ok_or(outside)?;
             len += piece.length as usize;
         }
@@ -173,7 +180,7 @@ impl SharedData {
     }
 
     fn memory(&self, piece: &Piece) -> Result<&SharedMemory, Vanished> {
-        self.regions.find(piece.region).map(|at| &self.regions.list[at].1.0).ok_or(Vanished)
+        self.regions.get(piece.region).map(Arc::as_ref).ok_or(Vanished)
     }
 }
 

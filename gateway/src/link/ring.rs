@@ -4,6 +4,7 @@
 //! Run by [`link`](super). In each iteration the link takes new requests from the ring, starts
 //! them, collects completed ones and publishes their answers. Then it waits for the doorbell, for a
 //! frame, or for a reason to end. Data is copied between nebd's memory and the gateway's.
+//! Requests also come from the guest's own queues, if nebd has lent them ([`borrowed_queues`]).
 //! [`handover`] hands the link over to another process of this gateway.
 //!
 //! `complete_once`: a request is answered when its ticket leaves the table.
@@ -13,6 +14,9 @@
 //! resumes it, holds the request: before the next link is served, the requests of this one must
 //! have ended.
 
+mod borrowed_queue;
+mod borrowed_queues;
+mod call_eventfd;
 mod handover;
 mod requests;
 
@@ -21,6 +25,7 @@ use super::{
     ContractViolation, Ending, Links, Signal, WindsUp, next_signal, predecessors_ended, wind_up,
 };
 use crate::engine::buffer::BufferPool;
+use crate::engine::cluster::fast_reads::{FastOutcome, FastReads};
 use crate::engine::doorbell::Doorbell;
 use crate::link::memory_regions::{Regions, SharedData};
 use crate::metrics::Metrics;
@@ -29,12 +34,17 @@ use crate::session::admission::Permit;
 use crate::session::frozen_link::LinkFacts;
 use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
+use borrowed_queue::{BorrowedQueue, Fetched, Unusual};
+use borrowed_queues::{BorrowedQueues, Progress, Reason};
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use requests::{Connection, NotDone, Requests, RunningRequest};
+use requests::{Asker, Brought, Connection, Execution, NotDone, Requests, RunningRequest};
 use spline_link::Message;
+use spline_link::queue_loan::{ChainId, QUEUE_FDS, QueueLoan};
 use spline_link::ring::{GatewayRing, Piece};
-use spline_types::{BlockRequest, Fault};
+use spline_types::{BlockOp, BlockRequest, Fault};
+use spline_virtqueue::request::Disk;
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -51,18 +61,21 @@ const ITERATIONS_TIME: Duration = Duration::from_millis(1);
 /// Most requests taken in one iteration, so that completed ones are answered soon.
 const TAKES_PER_ITERATION: usize = 128;
 
-/// The ticket of a completed request, and its result: bytes of extents, or why it was not executed.
-type Answer = (u32, Result<u32, NotDone>);
-
 pub(super) struct RingLink {
     control: Control,
     /// The connection to nebd; empty before the link is served.
-    connection: Arc<Connection>,
+    connection: Connection,
     ring: GatewayRing,
     doorbell: Doorbell,
     regions: Arc<Regions>,
-    running: FuturesUnordered<BoxFuture<'static, Answer>>,
     requests: Requests,
+    /// Those in the general path.
+    running: FuturesUnordered<Execution>,
+    /// Those in the engine's fast path, if it has one.
+    fast: Option<FastReads>,
+    borrowed: BorrowedQueues,
+    /// Whether this gateway and the engine take queues.
+    takes_queues: bool,
     /// Requests that wait because of the volume's limits.
     held: Held<(BlockRequest, SharedData)>,
     /// A request that waits for its permit.
@@ -94,12 +107,15 @@ impl RingLink {
     ) -> io::Result<Self> {
         Ok(Self {
             control,
-            connection: Arc::default(),
+            connection: Connection::default(),
             ring,
             doorbell: Doorbell::new(doorbell)?,
             regions: Arc::default(),
             running: FuturesUnordered::new(),
             requests: Requests::default(),
+            fast: session.engine.fast_reads(),
+            borrowed: BorrowedQueues::new(Arc::clone(&links.metrics)),
+            takes_queues: links.takes_queues && session.engine.takes_queues(),
             held: Held::new(&session.throttle),
             waiting: None,
             pieces: Vec::new(),
@@ -120,13 +136,19 @@ impl RingLink {
         drain_limit: Duration,
     ) -> PartedSocket {
         let volume = self.session.name.clone();
-        self.connection = Arc::new(Connection::new(Arc::downgrade(&socket)));
+        self.connection = Connection::new(Arc::downgrade(&socket));
         let ending = match predecessors_ended(&mut membership).await {
             Ok(()) => self.serve_until_ending(&mut membership).await,
             Err(ending) => ending,
         };
         membership.refuse_orders();
         let detached = matches!(ending, Ending::Detached);
+        // Otherwise nebd still runs, and the guest gets the answers of the drain first.
+        if matches!(ending, Ending::Detached | Ending::Gone) {
+            self.return_queues();
+            membership.drop_queues();
+        }
+
         if let Ending::Frozen(freeze) = ending {
             self.freeze(freeze).await;
             info!(%volume, "link is handed over");
@@ -145,11 +167,16 @@ impl RingLink {
     }
 
     async fn serve_until_ending(&mut self, membership: &mut Membership) -> Ending {
+        if self.takes_queues && self.ring.offers_queues() {
+            self.control.push(Message::QueuesWanted);
+        }
         loop {
+            // In this set it is polled only when it is woken itself, and not for each request.
+            let mut signal = FuturesUnordered::from_iter([next_signal(membership)]);
             tokio::select! {
                 biased;
                 ending = poll_fn(|cx| self.poll_serve(cx)) => return ending,
-                signal = next_signal(membership) => match signal {
+                Some(signal) = signal.next() => match signal {
                     Signal::End(ending) => return ending,
                     Signal::Recall => {}
                     Signal::Resized(size) => self.control.push(Message::Resized { size }),
@@ -177,8 +204,12 @@ impl RingLink {
         }
 
         let since = Instant::now();
+        self.ensure_loans_last(since);
+        self.borrowed.watch(cx, &mut self.requests, &mut self.control);
+
+        let mut now = since;
         for _ in 0..ITERATIONS_MAX {
-            let taken = self.take(cx)?;
+            let taken = self.take(cx, now)? | self.take_borrowed(now);
             let ended = self.collect(cx)?;
             let moved = ended || taken;
             if let Some(ending) = self.over.take() {
@@ -188,15 +219,16 @@ impl RingLink {
             if let Poll::Ready(Err(error)) = self.control.poll_flush(cx) {
                 return Err(error.into());
             }
-            if moved || (self.waiting.is_none() && !self.ring.sleep()?) {
-                if since.elapsed() > ITERATIONS_TIME {
-                    break;
+
+            if !moved && !self.borrowed.listen() && (self.waiting.is_some() || self.ring.sleep()?) {
+                match self.doorbell.poll(cx)? {
+                    Poll::Pending => return Ok(Poll::Pending),
+                    Poll::Ready(()) => self.ring.wake(),
                 }
-                continue;
             }
-            match self.doorbell.poll(cx)? {
-                Poll::Pending => return Ok(Poll::Pending),
-                Poll::Ready(()) => self.ring.wake(),
+            now = Instant::now();
+            if now > since + ITERATIONS_TIME {
+                break;
             }
         }
 
@@ -207,6 +239,10 @@ impl RingLink {
 
     /// Publishes new answers, and wakes nebd if it sleeps.
     fn publish(&mut self) {
+        if self.borrowed.has_answers() {
+            self.ensure_loans_last(Instant::now());
+            self.borrowed.publish(&mut self.requests, &mut self.control);
+        }
         if self.ring.publish() {
             self.metrics.link_wakeups.inc();
         }
@@ -222,6 +258,16 @@ impl RingLink {
                 Incoming::RegionGone(number) => {
                     self.regions.without(number).ok_or(ContractViolation::Region(number))
                 }
+                Incoming::LendQueue(loan, fds) => {
+                    self.borrow(*loan, fds)?;
+                    // This may be called in the middle of an iteration.
+                    cx.waker().wake_by_ref();
+                    continue;
+                }
+                Incoming::RecallQueue(number) => {
+                    self.give_back(number, Reason::Recalled);
+                    continue;
+                }
                 Incoming::Detach => return Ok(Some(Ending::Detached)),
                 Incoming::Closed => return Ok(Some(Ending::Gone)),
             };
@@ -230,14 +276,99 @@ impl RingLink {
         Ok(None)
     }
 
+    fn borrow(
+        &mut self,
+        loan: QueueLoan,
+        fds: [OwnedFd; QUEUE_FDS],
+    ) -> Result<(), ContractViolation> {
+        let number = loan.queue;
+        if self.borrowed.get(number).is_some() {
+            return Err(ContractViolation::Queue(number));
+        }
+
+        // A loan may be meant for the process before this one.
+        let queue = self.takes_queues.then(|| {
+            BorrowedQueue::new(loan, fds, &self.regions, Instant::now()).inspect_err(|error| {
+                warn!(volume = %self.session.name, %error, "queue is not borrowed, nebd serves it");
+            })
+        });
+        self.borrowed.begin(number, queue.and_then(Result::ok), &mut self.control);
+        Ok(())
+    }
+
+    fn give_back(&mut self, queue: u16, reason: Reason) {
+        self.ensure_loans_last(Instant::now());
+        self.borrowed.give_back(queue, reason, &mut self.requests, &mut self.control);
+    }
+
+    fn return_queues(&mut self) {
+        self.ensure_loans_last(Instant::now());
+        self.borrowed.give_all_back(Reason::LinkEnds, &mut self.requests, &mut self.control);
+    }
+
+    /// Drops the queues if the link is closed. This process may have been suspended, and another
+    /// one may serve them by now.
+    fn ensure_loans_last(&mut self, now: Instant) {
+        if !self.borrowed.queues.is_empty() && self.connection.is_closed(now) {
+            self.borrowed.give_all_back(Reason::Closed, &mut self.requests, &mut self.control);
+        }
+    }
+
+    /// Starts the requests of borrowed queues. Returns whether there were any.
+    fn take_borrowed(&mut self, now: Instant) -> bool {
+        self.ensure_loans_last(now);
+
+        let mut any = false;
+        // Backwards, because a queue may be returned.
+        for at in (0..self.borrowed.queues.len()).rev() {
+            let number = self.borrowed.queues[at].number;
+            match self.take_from(at, now) {
+                Ok(taken) => any |= taken,
+                Err(reason) => {
+                    self.give_back(number, reason);
+                    any = true;
+                }
+            }
+        }
+        any
+    }
+
+    /// A request that must wait is left to nebd, whose ring has the means for that.
+    fn take_from(&mut self, at: usize, now: Instant) -> Result<bool, Reason> {
+        let disk =
+            Disk { geometry: self.session.engine.geometry(), read_only: self.facts.read_only };
+        for taken in 0..TAKES_PER_ITERATION {
+            let queue = &mut self.borrowed.queues[at];
+            let fetched = queue.fetch(disk).map_err(|Unusual| Reason::Unusual)?;
+            let Some(Fetched { request, data, head, status }) = fetched else {
+                return Ok(taken > 0);
+            };
+            queue.used_at = now;
+            let asker = Asker::Queue { chain: ChainId { queue: queue.number, head }, status };
+
+            let bytes = super::data_of(&request);
+            let permit = self.session.admission.try_acquire(bytes);
+            let permit = permit.filter(|_| self.held.try_pass(&request, bytes, now));
+            let permit = permit.ok_or(Reason::Limited)?;
+            self.start(RunningRequest { request, asker, data, permit, since: now });
+        }
+        Ok(true)
+    }
+
     /// Takes requests from the ring and starts them, as long as there are permits. Returns whether
     /// it took any.
-    fn take(&mut self, cx: &mut Context<'_>) -> Result<bool, ContractViolation> {
-        let now = Instant::now();
+    fn take(&mut self, cx: &mut Context<'_>, since: Instant) -> Result<bool, ContractViolation> {
+        let of_ring = |request, data, permit| RunningRequest {
+            request,
+            asker: Asker::Ring,
+            data,
+            permit,
+            since,
+        };
         self.held.look();
         if let Some((request, data, mut permit)) = self.waiting.take() {
             match permit.as_mut().poll(cx) {
-                Poll::Ready(permit) => self.start(request, data, permit, now),
+                Poll::Ready(permit) => self.start(of_ring(request, data, permit)),
                 Poll::Pending => {
                     self.waiting = Some((request, data, permit));
                     return Ok(false);
@@ -248,11 +379,11 @@ impl RingLink {
             let Some((request, data)) = self.next(cx)? else { return Ok(taken > 0) };
             let bytes = super::data_of(&request);
             match self.session.admission.try_acquire(bytes) {
-                Some(permit) => self.start(request, data, permit, now),
+                Some(permit) => self.start(of_ring(request, data, permit)),
                 None => {
                     self.waiting = Some((request, data, self.session.admission.acquire(bytes)));
                     // Registers the waker, or continues at once.
-                    return self.take(cx).map(|_| true);
+                    return self.take(cx, since).map(|_| true);
                 }
             }
         }
@@ -275,52 +406,77 @@ impl RingLink {
                 self.over = self.hear(cx)?;
             }
             let data = SharedData::new(&self.regions, &self.pieces)?;
-            let passed = self.held.pass(&request, super::data_of(&request), (request, data));
-            if passed.is_some() {
-                return Ok(passed);
+            match self.borrowed.join(&request) {
+                Some(Progress::Running(ticket)) => {
+                    let original = &mut self.requests[ticket];
+                    (original.request, original.asker, original.data) =
+                        (request, Asker::Ring, data);
+                }
+                Some(Progress::Ended(result)) => {
+                    self.ring.push(&requests::answer(request.id, result.map(|()| 0)))?;
+                }
+                None => {
+                    let passed =
+                        self.held.pass(&request, super::data_of(&request), (request, data));
+                    if passed.is_some() {
+                        return Ok(passed);
+                    }
+                }
             }
         }
         Ok(None)
     }
 
-    fn start(&mut self, request: BlockRequest, data: SharedData, permit: Permit, since: Instant) {
+    fn start(&mut self, running: RunningRequest) {
+        let RunningRequest { request, since, .. } = running;
         self.metrics.started(request.op, super::data_of(&request).into());
-        let refused = self.session.ensure_allowed(&request, self.facts.read_only).err();
-        let ticket = self.requests.insert(RunningRequest { request, permit, since });
-        if let Some(fault) = refused {
-            return self.running.push(Box::pin(std::future::ready((ticket, Err(fault.into())))));
+        let allowed = self.session.ensure_allowed(&request, self.facts.read_only);
+        let payload = allowed.and_then(|()| running.payload(&self.session, &self.buffers));
+        let ticket = self.requests.insert(running);
+
+        let is_fast = payload.is_ok()
+            && request.op == BlockOp::Read
+            && self.fast.as_mut().is_some_and(|fast| {
+                self.session.reads_directly() && fast.try_read(ticket, request.range, since)
+            });
+        if !is_fast {
+            let answer = match payload {
+                Ok(payload) => self.session.execute(request, payload),
+                Err(fault) => Box::pin(std::future::ready(Err(fault))),
+            };
+            self.running.push(Execution { ticket, answer });
         }
-        let (session, buffers) = (Arc::clone(&self.session), self.buffers.clone());
-        let connection = Arc::clone(&self.connection);
-        self.running.push(Box::pin(async move {
-            (ticket, requests::execute(&session, &buffers, &connection, request, data).await)
-        }));
     }
 
     /// Answers completed requests. Returns whether there were any.
     fn collect(&mut self, cx: &mut Context<'_>) -> Result<bool, ContractViolation> {
-        use futures_util::stream::StreamExt;
         let mut any = false;
-        while !self.running.is_empty()
-            && let Poll::Ready(Some((ticket, result))) = self.running.poll_next_unpin(cx)
+        while let Some(Poll::Ready((ticket, outcome))) =
+            self.fast.as_mut().map(|it| it.poll_next(cx))
         {
             any = true;
-            self.answer(ticket, result, Instant::now())?;
+            match outcome {
+                FastOutcome::Data(data) => self.answer(ticket, Brought::Data(data))?,
+                FastOutcome::Repeated(answer) => self.running.push(Execution { ticket, answer }),
+            }
+        }
+        while !self.running.is_empty()
+            && let Poll::Ready(Some((ticket, answer))) = self.running.poll_next_unpin(cx)
+        {
+            any = true;
+            self.answer(ticket, Brought::Answer(answer))?;
         }
         Ok(any)
     }
 
-    fn answer(
-        &mut self,
-        ticket: u32,
-        result: Result<u32, NotDone>,
-        now: Instant,
-    ) -> Result<(), ContractViolation> {
-        let Some(ongoing) = self.requests.remove(ticket) else {
+    fn answer(&mut self, ticket: usize, brought: Brought) -> Result<(), ContractViolation> {
+        let now = Instant::now();
+        self.ensure_loans_last(now);
+        let Some(running) = self.requests.try_remove(ticket) else {
             tracing::error!(ticket, "engine completed an unknown request");
             return Ok(());
         };
-        let result = match result {
+        let result = match running.deliver(brought, &self.session, &mut self.connection) {
             // Fenced by the process that this one hands over to: the request is withdrawn, and
             // nebd sends it again.
             Err(NotDone::Fault(Fault::Fenced)) if self.session.withdraws() => None,
@@ -329,9 +485,8 @@ impl RingLink {
             Ok(payload) => Some(Ok(payload)),
         };
 
-        let request = ongoing.request;
-        let bytes = super::data_of(&request).into();
-        let took = now.saturating_duration_since(ongoing.since);
+        let request = running.request;
+        let (bytes, took) = (super::data_of(&request).into(), now - running.since);
         match result {
             None => self.metrics.dropped(request.op, bytes),
             // nebd has disconnected and its memory is gone, so no guest sees this error.
@@ -341,14 +496,28 @@ impl RingLink {
             }
         }
 
-        if self.deaf {
-            return Ok(());
+        match (running.asker, result) {
+            (Asker::Ring, _) if self.deaf => {}
+            (Asker::Ring, None) => self.ring.push(&requests::withdrawn(request.id))?,
+            (Asker::Ring, Some(result)) => self.ring.push(&requests::answer(request.id, result))?,
+            (Asker::Queue { chain, status }, Some(Ok(_))) => {
+                self.borrowed.counts.add(request.op, request.range.length(), took, None);
+                if let Some(queue) = self.borrowed.get(chain.queue) {
+                    queue.answer(&request, chain.head, status);
+                }
+            }
+            // nebd answers errors, because it counts and logs them.
+            (Asker::Queue { chain, .. }, failure) => {
+                if let Some(result) = failure {
+                    self.borrowed.keep(chain, request, Progress::Ended(result.map(drop)));
+                }
+                self.give_back(chain.queue, Reason::Failed);
+            }
+            (Asker::Returned(chain), result) => {
+                self.borrowed.note_end(chain, ticket, result.map(|it| it.map(drop)));
+            }
         }
-        let answer = match result {
-            None => requests::withdrawn(request.id),
-            Some(result) => requests::answer(request.id, result),
-        };
-        Ok(self.ring.push(&answer)?)
+        Ok(())
     }
 }
 
@@ -373,6 +542,8 @@ impl WindsUp for RingLink {
     }
 
     fn push(&mut self, message: Message) {
+        // It is the farewell, after which nebd serves its queues.
+        self.return_queues();
         self.control.push(message);
     }
 }

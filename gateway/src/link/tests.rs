@@ -338,6 +338,10 @@ impl Engine for Gated {
         })
     }
 
+    fn takes_queues(&self) -> bool {
+        true
+    }
+
     fn status(&self) -> watch::Receiver<EngineStatus> {
         self.status.subscribe()
     }
@@ -418,6 +422,7 @@ impl Links {
             metrics,
             buffers: BufferPool::new(),
             loops: Default::default(),
+            takes_queues: true,
             drain_limit,
         })
     }

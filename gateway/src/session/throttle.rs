@@ -17,7 +17,7 @@ use queue::{Client, Next, Queue};
 use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, VolumeLimits};
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
@@ -64,9 +64,8 @@ impl Throttle {
     /// Whether a request may go at once. Otherwise its ticket is sent to its link when its turn has
     /// come.
     fn pass(self: &Arc<Self>, client: Client, bytes: u32, ticket: Ticket) -> bool {
-        let (limits, now) = (*self.limits.borrow(), ticket.since);
-        let mut state = self.state.lock();
-        state.queue.set(limits, now);
+        let now = ticket.since;
+        let mut state = self.state_at(now);
         if state.queue.pass(client, bytes, now) {
             return true;
         }
@@ -75,6 +74,14 @@ impl Throttle {
             tokio::spawn(Arc::clone(self).run().boxed());
         }
         false
+    }
+
+    /// The state, with the present limits.
+    fn state_at(&self, now: Instant) -> MutexGuard<'_, State> {
+        let limits = *self.limits.borrow();
+        let mut state = self.state.lock();
+        state.queue.set(limits, now);
+        state
     }
 
     /// Lets requests go when their turn has come. Ends when none waits.
@@ -151,10 +158,7 @@ impl<T> Held<T> {
     /// Returns a new request if it may go at once, and holds it otherwise. `bytes` is the length of
     /// its data. A flush and a question about allocation are never held.
     pub(crate) fn pass(&mut self, request: &BlockRequest, bytes: u32, it: T) -> Option<T> {
-        if !self.is_limited || matches!(request.op, BlockOp::Flush | BlockOp::Status) {
-            return Some(it);
-        }
-        let client = (self.link, request.id.client() % CLIENTS_MAX);
+        let Some(client) = self.limited_client(request) else { return Some(it) };
         let ticket = Ticket { number: self.count, link: self.turn.clone(), since: Instant::now() };
         if self.throttle.pass(client, bytes, ticket) {
             return Some(it);
@@ -162,6 +166,17 @@ impl<T> Held<T> {
         self.waiting.insert(self.count, it);
         self.count += 1;
         None
+    }
+
+    /// Whether a new request may go at once. It is not held otherwise.
+    pub(crate) fn try_pass(&self, request: &BlockRequest, bytes: u32, now: Instant) -> bool {
+        self.limited_client(request)
+            .is_none_or(|client| self.throttle.state_at(now).queue.pass(client, bytes, now))
+    }
+
+    fn limited_client(&self, request: &BlockRequest) -> Option<Client> {
+        let is_limited = self.is_limited && !matches!(request.op, BlockOp::Flush | BlockOp::Status);
+        is_limited.then_some((self.link, request.id.client() % CLIENTS_MAX))
     }
 
     /// Ready with a held request whose turn has come. Otherwise the task is woken when there is

@@ -94,6 +94,9 @@ pub enum LinkDown {
     /// The gateway has its file back, as it asked.
     #[error("the gateway asked for the volume's file back")]
     Recalled,
+    /// nebd has ended the link, because only the next one proves that these requests have ended.
+    #[error("the front-end has gone while the gateway executed requests of a lent queue")]
+    Abandoned,
 }
 
 /// What the link's owner does after a link ended.
@@ -185,6 +188,7 @@ pub struct Link {
     /// The last logged reason for a failed attempt. Each reason is logged once.
     logged_reason: Option<String>,
     is_silent: bool,
+    lends_queues: bool,
     /// For the destination of a migration.
     takeover: Option<Arc<Takeover>>,
     /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway
@@ -213,6 +217,7 @@ impl Link {
             shown: None,
             logged_reason: None,
             is_silent: false,
+            lends_queues: false,
             takeover: None,
             hurried: false,
             hello,
@@ -229,6 +234,23 @@ impl Link {
     #[must_use]
     pub fn silent(self) -> Self {
         Self { is_silent: true, ..self }
+    }
+
+    /// Tells each gateway that the owner lends virtqueues.
+    #[must_use]
+    pub fn lending_queues(self) -> Self {
+        Self { lends_queues: true, ..self }
+    }
+
+    /// Makes the gateway close the link, and waits for that.
+    ///
+    /// # Errors
+    /// `TimedOut` if it does not.
+    pub fn await_close(&self) -> io::Result<()> {
+        let State::Up { socket, .. } = &self.state else { return Ok(()) };
+        // This fails only if the gateway has closed the link.
+        let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Write);
+        wait_for_end(socket)
     }
 
     /// Whether the link carries requests.
@@ -372,6 +394,9 @@ impl Link {
             return Ok((send(&Hello { features, ..self.hello.clone() }, &shown.fds())?, None));
         }
         let (ring, fds) = NebdRing::create().map_err(io::Error::other)?;
+        if self.lends_queues {
+            ring.offer_queues();
+        }
         let fds = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
         Ok((send(&self.hello, &fds)?, Some(Box::new(ring))))
     }
@@ -574,7 +599,9 @@ impl Link {
                         "link to the gateway lost, nebd keeps serving the volume's file"
                     );
                 }
-                None if takes_over || matches!(why, LinkDown::Lost | LinkDown::Recalled) => {
+                None if takes_over
+                    || matches!(why, LinkDown::Lost | LinkDown::Recalled | LinkDown::Abandoned) =>
+                {
                     tracing::info!(reason = %why, waiting, "link to the gateway has ended");
                 }
                 None => tracing::warn!(reason = %why, waiting, "link to the gateway lost"),

@@ -6,11 +6,9 @@
 //! queues of different workers share no lock.
 //!
 //! Modules in the order in which a front-end meets them: [`control`] over [`connection`] and
-//! [`message`] → [`device`] with [`config_space`], [`serial_number`], [`memory`] and
-//! [`inflight_record`] → [`mailbox`] → [`worker`]. In the order in which a request meets them:
-//! [`worker`] → [`virtqueue`] → [`request`] → [`ring_transport`], which leads to the gateway, or a
-//! lent [`lent_file`](crate::backend::lent_file), which leads to the disk → back through
-//! [`status_codes`].
+//! [`message`] → [`device`] with [`config_space`] and [`serial_number`] → [`mailbox`] → [`worker`].
+//! A worker fetches requests with `spline_virtqueue`. They take [`ring_transport`] to the gateway,
+//! or a [`lent_file`](crate::backend::lent_file) to the disk. It lends busy queues to the gateway.
 //!
 //! Knows: vhost-user, virtqueues, guest memory. Must not know: NBD, the link's encoding beyond its
 //! frames, the cluster. `guest_cannot_crash_us`: bytes written by the guest are copied once, then
@@ -20,16 +18,11 @@ mod config_space;
 mod connection;
 mod control;
 pub mod device;
-pub mod inflight_record;
 pub mod mailbox;
-pub mod memory;
 pub mod message;
 mod pending_request;
-pub mod request;
 pub(crate) mod ring_transport;
 pub(crate) mod serial_number;
-pub mod status_codes;
-pub mod virtqueue;
 mod worker;
 
 #[cfg(test)]
@@ -64,6 +57,7 @@ pub(crate) fn spawn(
     let size = Arc::default();
     let serial = Arc::default();
     let unflushed = Arc::default();
+    let pace = worker::Pace::of_environment();
 
     let mut mailboxes = Vec::new();
     let mut workers = Vec::new();
@@ -78,6 +72,7 @@ pub(crate) fn spawn(
             serial: Arc::clone(&serial),
             takeover: resources.takeover.clone(),
             unflushed: Arc::clone(&unflushed),
+            pace,
             metrics: families.of(volume, &thread),
             orders: Arc::clone(&orders),
             reports: Arc::clone(&reports),

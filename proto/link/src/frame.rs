@@ -3,12 +3,14 @@
 //! Layout (48 bytes, then the payload): magic u32 | kind u8 | op u8 | flags u16 | request u64 |
 //! offset u64 | length u64 | payload u32 | status u16 | reserved u16 | reserved u64. Fields that a
 //! kind does not use are zero; `Resized` carries its size in `length`, `Region` and `RegionGone`
-//! their number in `request`, `Renewed` its epoch there.
+//! their number in `request`, `Renewed` its epoch there, `RecallQueue` and `QueueReturned` their
+//! queue. `QueueReturned` has its count in `length`.
 
 use crate::completion_code::{completion_code, completion_from_code};
 use crate::error::LinkError;
 use crate::fields::{put, u16_at, u32_at, u64_at, within, zero};
 use crate::loan_counters::COUNTS_BYTES;
+use crate::queue_loan::{LOAN_BYTES_MAX, QUEUE_SIZE_MAX, QUEUES_MAX};
 use spline_types::limits::{REQUEST_BYTES_MAX, VOLUME_BYTES_MAX};
 use spline_types::{BlockOp, BlockRequest, ByteRange, Completion, Epoch, RequestId};
 
@@ -28,6 +30,10 @@ const KIND_REGION_GONE: u8 = 8;
 const KIND_RENEWED: u8 = 9;
 const KIND_RECALL: u8 = 10;
 const KIND_COUNTS: u8 = 11;
+const KIND_QUEUES_WANTED: u8 = 12;
+const KIND_LEND_QUEUE: u8 = 13;
+const KIND_RECALL_QUEUE: u8 = 14;
+const KIND_QUEUE_RETURNED: u8 = 15;
 
 const FLAG_FUA: u16 = 1;
 const FLAG_NO_HOLE: u16 = 2;
@@ -84,8 +90,25 @@ pub enum Message {
     /// From V5 on.
     Recall,
     /// nebd: the [`LoanCounters`](crate::LoanCounters) of what was done with a lent file since the
-    /// last such frame follow. From V5 on.
+    /// last such frame follow. From V5 on. Gateway: those of lent queues follow.
     Counts,
+    /// Gateway: this process takes queues. Sent only if the ring says that nebd lends them.
+    QueuesWanted,
+    /// nebd: a [`QueueLoan`](crate::queue_loan::QueueLoan) follows. Its descriptors come with the
+    /// frame.
+    LendQueue,
+    /// nebd: return this queue at once. Ignored if it was returned already.
+    RecallQueue {
+        /// Which.
+        queue: u16,
+    },
+    /// Gateway: it no longer touches this queue and its record.
+    QueueReturned {
+        /// Which.
+        queue: u16,
+        /// How many of its open requests the gateway still executes, or has the results of.
+        kept: u16,
+    },
 }
 
 /// A frame without its payload.
@@ -163,6 +186,17 @@ impl Header {
             }
             Message::Recall => bytes[4] = KIND_RECALL,
             Message::Counts => bytes[4] = KIND_COUNTS,
+            Message::QueuesWanted => bytes[4] = KIND_QUEUES_WANTED,
+            Message::LendQueue => bytes[4] = KIND_LEND_QUEUE,
+            Message::RecallQueue { queue } => {
+                bytes[4] = KIND_RECALL_QUEUE;
+                put(&mut bytes, 8, &queue.to_le_bytes());
+            }
+            Message::QueueReturned { queue, kept } => {
+                bytes[4] = KIND_QUEUE_RETURNED;
+                put(&mut bytes, 8, &queue.to_le_bytes());
+                put(&mut bytes, 24, &kept.to_le_bytes());
+            }
         }
         bytes
     }
@@ -205,6 +239,16 @@ impl Header {
             KIND_COUNTS => {
                 return Err(LinkError::Mismatch { field: "payload", value: payload.into() });
             }
+            KIND_QUEUES_WANTED => Message::QueuesWanted,
+            KIND_LEND_QUEUE => {
+                within("payload", payload.into(), LOAN_BYTES_MAX as u64)?;
+                return Ok(Self { message: Message::LendQueue, payload });
+            }
+            KIND_RECALL_QUEUE => Message::RecallQueue { queue: queue(bytes)? },
+            KIND_QUEUE_RETURNED => {
+                within("kept", u64_at(bytes, 24), QUEUE_SIZE_MAX.into())?;
+                Message::QueueReturned { queue: queue(bytes)?, kept: u16_at(bytes, 24) }
+            }
             other => return Err(LinkError::Unknown { field: "kind", value: other.into() }),
         };
 
@@ -213,6 +257,11 @@ impl Header {
         }
         Ok(Self { message, payload })
     }
+}
+
+fn queue(bytes: &[u8; HEADER_BYTES]) -> Result<u16, LinkError> {
+    within("queue", u64_at(bytes, 8), u64::from(QUEUES_MAX) - 1)?;
+    Ok(u16_at(bytes, 8))
 }
 
 fn number(bytes: &[u8; HEADER_BYTES]) -> Result<u32, LinkError> {

@@ -21,7 +21,10 @@
 //!   requests again.
 //! - `Recall` from the gateway: give the lent file back: finish its requests, close the file, then
 //!   the link.
-//! - `LoanCounters` from nebd: what was done with a lent file since the last report.
+//! - `Counts`: what nebd has done with a lent file, or the gateway with lent queues, since the last
+//!   report.
+//! - `QueuesWanted` and `QueueReturned` from the gateway, `LendQueue` and `RecallQueue` from nebd:
+//!   see [`queue_loan`].
 //!
 //! If both sides support it, `Request` and `Reply` do not travel over the socket but in a [`ring`]
 //! in shared memory, and their data is in regions that nebd has shared. A nebd without a ring is
@@ -55,6 +58,7 @@ pub mod loan;
 pub mod loan_counters;
 mod mapping;
 pub mod owner_pid;
+pub mod queue_loan;
 pub mod ring;
 pub mod shared_memory;
 pub mod sigbus_guard;

@@ -6,7 +6,8 @@
 //! ring: a request names [`Piece`]s of regions that both sides have mapped.
 //!
 //! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version,
-//! cell 1 the number of entries. Then follow, each in its own line, `submitted` (requests of nebd),
+//! cell 1 the number of entries, cell 2 whether nebd [lends queues](crate::queue_loan). That stands
+//! here because the ring outlives gateways, also those that ignore the cell. Then follow, each in its own line, `submitted` (requests of nebd),
 //! `taken` (requests taken by the gateway), `answered` (completions of the gateway), `heard`
 //! (completions taken by nebd), `gateway_sleeps` and in the next cell `gateway_processor` (always
 //! 0; a nebd of an earlier build would move to the processor named here), `nebd_sleeps`. From byte
@@ -55,6 +56,7 @@ pub enum RingVersion {
 
 const CELL_MAGIC: usize = 0;
 const CELL_PLACES: usize = 1;
+const CELL_LENDS_QUEUES: usize = 2;
 const CELL_SUBMITTED: usize = 8;
 const CELL_TAKEN: usize = 16;
 const CELL_ANSWERED: usize = 24;
@@ -157,6 +159,11 @@ impl<C: Cells> NebdEnd<C> {
             pieces_taken: 0,
             pieces_until,
         }
+    }
+
+    /// Says that nebd lends queues. Must be called before the gateway gets the ring.
+    pub fn offer_queues(&self) {
+        self.cells.store(CELL_LENDS_QUEUES, 1u64.to_le(), Ordering::Release);
     }
 
     /// Whether a completion was ever taken.
@@ -332,6 +339,11 @@ impl<C: Cells> GatewayEnd<C> {
             heard: 0,
             given_back: taken,
         })
+    }
+
+    /// Whether nebd lends queues.
+    pub fn offers_queues(&self) -> bool {
+        self.cells.load(CELL_LENDS_QUEUES, Ordering::Acquire) != 0
     }
 
     /// How far it has come.

@@ -89,14 +89,35 @@ impl SharedMemory {
 
         let mapping = FileMapping::new(fd, offset, length)?;
         // Touching a hole in huge pages fails if no huge page is free.
-        let guard = if mapping.is_huge() || !is_sealed(mapping.fd()) {
-            // SAFETY: the order of the fields drops the guard first.
-            let guard = unsafe { Guard::new(&mapping, Replace::Mapping, GUARDS_MAX) };
-            Some(guard.ok_or(MemoryError::TooMany)?)
-        } else {
-            None
-        };
-        Ok(Self { guard, mapping, offset })
+        if !mapping.is_huge() && is_sealed(mapping.fd()) {
+            return Ok(Self { guard: None, mapping, offset });
+        }
+        Self::guarded(mapping, offset, Replace::Mapping, GUARDS_MAX).ok_or(MemoryError::TooMany)
+    }
+
+    /// Guards a mapping that begins at `offset` of its file. `None` if the process has `guards_max`
+    /// guards already.
+    pub fn guarded(
+        mapping: FileMapping,
+        offset: u64,
+        replace: Replace,
+        guards_max: usize,
+    ) -> Option<Self> {
+        // SAFETY: the order of the fields drops the guard first.
+        let guard = Some(unsafe { Guard::new(&mapping, replace, guards_max) }?);
+        Some(Self { guard, mapping, offset })
+    }
+
+    /// The bytes, for a caller that asks [`Self::is_damaged`] itself.
+    #[inline]
+    pub fn mapping(&self) -> &FileMapping {
+        &self.mapping
+    }
+
+    /// Whether a page has vanished. Zeros have taken its place.
+    #[inline]
+    pub fn is_damaged(&self) -> bool {
+        self.guard.as_ref().is_some_and(Guard::is_damaged)
     }
 
     /// Bytes.
@@ -142,9 +163,8 @@ impl SharedMemory {
     }
 
     fn access(&self, copy: impl FnOnce(&FileMapping) -> Option<()>) -> Result<(), Vanished> {
-        let is_damaged = || self.guard.as_ref().is_some_and(Guard::is_damaged);
         // Also afterwards: zeros in place of a vanished page must not pass for a guest's data.
-        let is_copied = !is_damaged() && copy(&self.mapping).is_some() && !is_damaged();
+        let is_copied = !self.is_damaged() && copy(&self.mapping).is_some() && !self.is_damaged();
         is_copied.then_some(()).ok_or(Vanished)
     }
 

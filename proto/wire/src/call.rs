@@ -6,14 +6,17 @@
 //! that the request was not executed; `no_late_duplicate` relies on this.
 //!
 //! `pending_calls` is one connection, and ends it if the peer falls silent. `peer_connector` makes
-//! connections: directly, or else by way of a relay.
+//! connections: directly, or else by way of a relay. `reply_list` makes calls without futures.
 //!
 //! `bounded`: at most [`CALLS_MAX`] calls are unanswered, and each ends by its deadline.
 
 mod peer_connector;
 mod pending_calls;
+mod reply_list;
 
-use crate::frame::{Frame, Kind};
+pub use reply_list::{PostedCall, Replied, ReplyList};
+
+use crate::frame::{Frame, Kind, Received};
 use crate::greeting::Greeting;
 use crate::relay::Server;
 use bytes::Bytes;
@@ -106,7 +109,7 @@ impl Caller {
         meta: impl FnOnce(Level) -> Bytes,
         payload: Vec<Bytes>,
         deadline: Instant,
-    ) -> Result<Frame, CallError> {
+    ) -> Result<Received, CallError> {
         let link = match self.0.current() {
             Some(link) => link,
             // Boxed, so that the state of every call stays small.

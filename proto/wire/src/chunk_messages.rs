@@ -16,6 +16,7 @@
 //! a grant: applied index u64. Extent, 8 bytes: length u32 | flags u32 (1: hole, 2: zero).
 
 use crate::fault_codes;
+use crate::frame::ShortMeta;
 use bytes::{BufMut, Bytes, BytesMut};
 use spline_types::limits::CHUNK_BYTES;
 use spline_types::space::SpacePriority;
@@ -37,10 +38,6 @@ const VERSIONS: Versions = Versions::new(&[
 pub const REQUEST_BYTES: usize = 64;
 /// Bytes of a reply's meta.
 pub const REPLY_BYTES: usize = 8;
-/// Further bytes of a reply that has a [`Replication`].
-const REPLICATION_BYTES: usize = 32;
-/// Further bytes of a request that has [`RequestTerms`].
-const TERMS_BYTES: usize = 32;
 /// Bytes of an extent.
 pub const EXTENT_BYTES: usize = 8;
 /// Most extents in one answer: one for each 512-byte sector of a chunk.
@@ -144,25 +141,26 @@ pub fn level_of(command: &ChunkCommand) -> Level {
 /// Encodes a request's meta: [`REQUEST_BYTES`] bytes, in the version of `level`, or of [`level_of`]
 /// if that is newer.
 pub fn encode_request(command: &ChunkCommand, level: Level) -> Bytes {
-    request_bytes(command, level).freeze()
+    encode_request_with(command, RequestTerms::default(), level)
 }
 
-fn request_bytes(command: &ChunkCommand, level: Level) -> BytesMut {
-    let mut meta = BytesMut::with_capacity(REQUEST_BYTES);
+/// `terms` are the flags that do not belong to the command.
+fn encode_command(command: &ChunkCommand, terms: u8, level: Level) -> ShortMeta {
+    let mut meta = ShortMeta::EMPTY;
     let (level, View { era, snapshot, layered }) = (level.max(level_of(command)), command.view);
-    meta.put_u8(VERSIONS.at(level) as u8);
-    meta.put_u8(op_number(command.op));
-    meta.put_u16_le((SNAPSHOT * u16::from(snapshot)) | (LAYERED * u16::from(layered)));
-    meta.put_u32_le(command.copyset.get());
-    meta.put_u64_le(command.chunk.volume.get());
-    meta.put_u32_le(command.chunk.index.get());
-    meta.put_u32_le(command.range.offset());
-    meta.put_u32_le(command.range.length());
-    meta.put_u32_le(0);
-    meta.put_u64_le(command.fence.epoch.get());
-    meta.put_u64_le(command.fence.seq.get());
-    meta.put_u64_le(command.fence.floor.get());
-    meta.put_u64_le(if level < Level::SNAPSHOTS { 0 } else { era.get() });
+    let flags = (SNAPSHOT * u16::from(snapshot)) | (LAYERED * u16::from(layered));
+    meta.put([VERSIONS.at(level) as u8, op_number(command.op)]);
+    meta.put((flags | u16::from(terms)).to_le_bytes());
+    meta.put(command.copyset.get().to_le_bytes());
+    meta.put(command.chunk.volume.get().to_le_bytes());
+    meta.put(command.chunk.index.get().to_le_bytes());
+    meta.put(command.range.offset().to_le_bytes());
+    meta.put(command.range.length().to_le_bytes());
+    meta.put(0u32.to_le_bytes());
+    meta.put(command.fence.epoch.get().to_le_bytes());
+    meta.put(command.fence.seq.get().to_le_bytes());
+    meta.put(command.fence.floor.get().to_le_bytes());
+    meta.put(if level < Level::SNAPSHOTS { 0 } else { era.get() }.to_le_bytes());
     meta
 }
 
@@ -258,12 +256,15 @@ pub struct RequestTerms {
 /// As [`encode_request`], with terms. An older build does not get those that it does not know. It
 /// then answers only as leader, without grants, or takes every change for a guest's.
 pub fn encode_request_with(command: &ChunkCommand, terms: RequestTerms, level: Level) -> Bytes {
-    let mut request = request_bytes(command, level);
-    if terms.priority != SpacePriority::Guest && level >= Level::SPACE {
-        request[FLAGS_AT] |= priority_bits(terms.priority);
-    }
+    Bytes::copy_from_slice(&request_meta(command, terms, level))
+}
+
+/// As [`encode_request_with`], without an allocation.
+pub fn request_meta(command: &ChunkCommand, terms: RequestTerms, level: Level) -> ShortMeta {
+    let priority = if level >= Level::SPACE { priority_bits(terms.priority) } else { 0 };
+    let mut meta = encode_command(command, priority, level);
     if (terms.mode == ReadMode::Leader && terms.ended.is_none()) || level < Level::SALVAGE {
-        return request.freeze();
+        return meta;
     }
 
     let [mode, argument] = match terms.mode {
@@ -273,10 +274,8 @@ pub fn encode_request_with(command: &ChunkCommand, terms: RequestTerms, level: L
     };
     let [first, last] = terms.ended.map_or([0, 0], |it| [it.first.get(), it.last.get()]);
 
-    let mut meta = BytesMut::with_capacity(REQUEST_BYTES + TERMS_BYTES);
-    meta.put_slice(&request);
-    [mode, argument, first, last].into_iter().for_each(|number| meta.put_u64_le(number));
-    meta.freeze()
+    [mode, argument, first, last].into_iter().for_each(|number| meta.put(number.to_le_bytes()));
+    meta
 }
 
 /// As [`decode_request`], with terms.
@@ -339,24 +338,26 @@ impl Reply {
 
     /// Encodes the meta in the version of `level`.
     pub fn encode(&self, level: Level) -> Bytes {
-        // A buffer that is full needs no second allocation to be frozen.
-        let more = if self.replication.is_some() { REPLICATION_BYTES } else { 0 };
-        let mut meta = BytesMut::with_capacity(REPLY_BYTES + more);
-        meta.put_u8(VERSIONS.at(level) as u8);
-        meta.put_u8(0);
-        meta.put_u16_le(self.result.map_or_else(fault_codes::number_of, |()| 0));
-        meta.put_u32_le(self.leader_hint.map_or(0, ChunkserverId::get));
+        Bytes::copy_from_slice(&self.meta(level))
+    }
+
+    /// As [`Reply::encode`], without an allocation.
+    pub fn meta(&self, level: Level) -> ShortMeta {
+        let mut meta = ShortMeta::EMPTY;
+        meta.put([VERSIONS.at(level) as u8, 0]);
+        meta.put(self.result.map_or_else(fault_codes::number_of, |()| 0).to_le_bytes());
+        meta.put(self.leader_hint.map_or(0, ChunkserverId::get).to_le_bytes());
 
         if let Some(Replication { answered, synced }) = self.replication
             && level >= Level::SALVAGE
         {
             for number in [answered.term, answered.node, answered.index, synced] {
-                meta.put_u64_le(number);
+                meta.put(number.to_le_bytes());
             }
         } else if let Some(applied) = self.grant.filter(|_| level >= Level::SALVAGE) {
-            meta.put_u64_le(applied);
+            meta.put(applied.to_le_bytes());
         }
-        meta.freeze()
+        meta
     }
 
     /// Decodes the meta.

@@ -7,7 +7,7 @@
 
 use crate::access::check_server;
 use crate::error::WireError;
-use crate::frame::{Frame, HEADER_BYTES, Head, Kind, crc32c};
+use crate::frame::{Frame, FrameRef, HEADER_BYTES, Head, Kind, Received, crc32c};
 use crate::greeting::{Greeting, Identity, REASON_BYTES_MAX};
 use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
 use crate::tcp_info::{self, Segments};
@@ -282,6 +282,15 @@ impl FrameSender {
         self.outbox.try_send(&header, frame.meta, frame.payload)
     }
 
+    /// As [`Self::try_send`], without an allocation.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn try_send_copy(&self, frame: FrameRef<'_>) -> Result<(), TrySendError> {
+        let header = frame.header(self.version).ok_or(TrySendError::Closed)?;
+        self.outbox.try_send_copy([&header, frame.meta, frame.payload])
+    }
+
     /// Queues a ping that fills several packets. If there is no room, the missing answer says as
     /// much.
     pub fn probe(&self) {
@@ -380,13 +389,18 @@ impl FrameReceiver {
     /// After `WireError::Payload`, `next` may be called again. After any other error, the
     /// connection must be dropped.
     pub async fn next(&mut self) -> Result<Option<Frame>, WireError> {
+        Ok(self.next_received().await?.map(Frame::from))
+    }
+
+    /// As [`Self::next`].
+    pub(crate) async fn next_received(&mut self) -> Result<Option<Received>, WireError> {
         loop {
             let Some(frame) = self.next_any().await? else { return Ok(None) };
             if frame.kind != Kind::Ping {
                 return Ok(Some(frame));
             }
             let payload =
-                if frame.payload_bytes() <= PROBE.len() { frame.payload } else { Vec::new() };
+                if frame.payload.len() <= PROBE.len() { vec![frame.payload] } else { Vec::new() };
             self.send_back(Frame {
                 kind: Kind::Pong,
                 request: frame.request,
@@ -441,7 +455,7 @@ impl FrameReceiver {
         Greeting::decode(&self.next_any().await?.ok_or(WireError::Truncated)?.meta)
     }
 
-    async fn next_any(&mut self) -> Result<Option<Frame>, WireError> {
+    async fn next_any(&mut self) -> Result<Option<Received>, WireError> {
         loop {
             if let Some(partial) = &mut self.partial {
                 let missing = partial.head.payload_bytes - partial.payload.len();
@@ -525,20 +539,19 @@ fn ending_on_a_page(bytes: usize) -> BytesMut {
 }
 
 enum Buffered {
-    Frame(Frame),
+    Frame(Received),
     /// `partial` was set.
     PartialFrame,
     /// The buffer must hold this many bytes before the next step.
     Needs(usize),
 }
 
-fn finish(head: Head, meta: Bytes, payload: Bytes) -> Result<Frame, WireError> {
+fn finish(head: Head, meta: Bytes, payload: Bytes) -> Result<Received, WireError> {
     let Head { kind, request, payload_crc, .. } = head;
     if crc32c(&payload) != payload_crc {
         return Err(WireError::Payload { kind, request });
     }
-    let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
-    Ok(Frame { kind, request, meta, payload })
+    Ok(Received { kind, request, meta, payload })
 }
 
 #[cfg(test)]

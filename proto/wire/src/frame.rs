@@ -19,7 +19,36 @@ pub const META_BYTES_MAX: u32 = 64 << 10;
 /// Longest payload, bytes: the largest request (32 MiB), and room for the overhead of a batch.
 pub const PAYLOAD_BYTES_MAX: u32 = 33 << 20;
 
+/// Longest [`ShortMeta`]: that of a chunk request with its terms.
+const SHORT_META_BYTES: usize = 96;
+
 const CRC_AT: usize = 24;
+
+/// A meta that needs no allocation.
+#[derive(Clone, Copy, Debug)]
+pub struct ShortMeta {
+    bytes: [u8; SHORT_META_BYTES],
+    length: usize,
+}
+
+impl ShortMeta {
+    pub(crate) const EMPTY: Self = Self { bytes: [0; _], length: 0 };
+
+    /// Appends a field. The encodings of this crate fit.
+    pub(crate) fn put<const N: usize>(&mut self, field: [u8; N]) {
+        self.bytes[self.length..][..N].copy_from_slice(&field);
+        self.length += N;
+    }
+}
+
+impl std::ops::Deref for ShortMeta {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+}
 
 /// The kind of a frame. Unknown numbers are refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
@@ -111,22 +140,55 @@ impl Frame {
 
     /// The bytes of the header; `None` if meta or payload is above its limit.
     pub fn header(&self, version: u16) -> Option<[u8; HEADER_BYTES]> {
-        let meta = u32::try_from(self.meta.len()).ok().filter(|&n| n <= META_BYTES_MAX)?;
-        let payload =
-            u32::try_from(self.payload_bytes()).ok().filter(|&n| n <= PAYLOAD_BYTES_MAX)?;
-        let mut header = [0; HEADER_BYTES];
-        header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
-        header[4..6].copy_from_slice(&version.to_le_bytes());
-        header[6..8].copy_from_slice(&(self.kind as u16).to_le_bytes());
-        header[8..16].copy_from_slice(&self.request.to_le_bytes());
-        header[16..20].copy_from_slice(&meta.to_le_bytes());
-        header[20..24].copy_from_slice(&payload.to_le_bytes());
-        header[28..32].copy_from_slice(
-            &crc32c_of_parts(self.payload.iter().map(Bytes::as_ref)).to_le_bytes(),
-        );
-        let crc = crc32c_of_parts([&header[..], &self.meta]);
-        header[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
-        Some(header)
+        let payload_crc = crc32c_of_parts(self.payload.iter().map(Bytes::as_ref));
+        let (meta_bytes, payload_bytes) = (self.meta.len(), self.payload_bytes());
+        Head { kind: self.kind, request: self.request, meta_bytes, payload_bytes, payload_crc }
+            .encode(version, &self.meta)
+    }
+}
+
+/// A frame as it is received: its payload is in one piece, which needs no list.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Received {
+    /// Its kind.
+    pub kind: Kind,
+    /// As [`Frame::request`].
+    pub request: u64,
+    /// Its meta.
+    pub meta: Bytes,
+    /// Its payload.
+    pub payload: Bytes,
+}
+
+impl From<Received> for Frame {
+    fn from(Received { kind, request, meta, payload }: Received) -> Self {
+        let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
+        Self { kind, request, meta, payload }
+    }
+}
+
+/// A short frame whose bytes the sender keeps. They are copied when it is sent.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameRef<'a> {
+    /// Its kind.
+    pub kind: Kind,
+    /// As [`Frame::request`].
+    pub request: u64,
+    /// Its meta.
+    pub meta: &'a [u8],
+    /// Its payload.
+    pub payload: &'a [u8],
+    /// The [`crc32c`] of the payload, if the sender knows it.
+    pub payload_crc: Option<u32>,
+}
+
+impl FrameRef<'_> {
+    /// As [`Frame::header`].
+    pub(crate) fn header(&self, version: u16) -> Option<[u8; HEADER_BYTES]> {
+        let Self { kind, request, meta, payload, payload_crc } = *self;
+        let payload_crc = payload_crc.unwrap_or_else(|| crc32c(payload));
+        Head { kind, request, meta_bytes: meta.len(), payload_bytes: payload.len(), payload_crc }
+            .encode(version, meta)
     }
 }
 
@@ -147,6 +209,25 @@ pub struct Head {
 }
 
 impl Head {
+    /// `None` if a length is above its limit.
+    fn encode(&self, version: u16, meta: &[u8]) -> Option<[u8; HEADER_BYTES]> {
+        let meta_bytes = u32::try_from(self.meta_bytes).ok().filter(|&n| n <= META_BYTES_MAX)?;
+        let payload = u32::try_from(self.payload_bytes).ok().filter(|&n| n <= PAYLOAD_BYTES_MAX)?;
+
+        let mut header = [0; HEADER_BYTES];
+        header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
+        header[4..6].copy_from_slice(&version.to_le_bytes());
+        header[6..8].copy_from_slice(&(self.kind as u16).to_le_bytes());
+        header[8..16].copy_from_slice(&self.request.to_le_bytes());
+        header[16..20].copy_from_slice(&meta_bytes.to_le_bytes());
+        header[20..24].copy_from_slice(&payload.to_le_bytes());
+        header[28..32].copy_from_slice(&self.payload_crc.to_le_bytes());
+
+        let crc = crc_of_head(&header, meta);
+        header[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        Some(header)
+    }
+
     /// Parses a header on a connection that uses `version`.
     ///
     /// # Errors
@@ -194,7 +275,7 @@ impl Head {
     pub fn verify(header: &[u8; HEADER_BYTES], meta: &[u8]) -> Result<(), WireError> {
         let mut zeroed = *header;
         zeroed[CRC_AT..CRC_AT + 4].fill(0);
-        let seen = crc32c_of_parts([&zeroed[..], meta]);
+        let seen = crc_of_head(&zeroed, meta);
         if header[CRC_AT..CRC_AT + 4] == seen.to_le_bytes() {
             Ok(())
         } else {
@@ -203,11 +284,22 @@ impl Head {
     }
 }
 
+/// The checksum of a header and its meta. Joining a short meta costs less than a second step.
+fn crc_of_head(header: &[u8; HEADER_BYTES], meta: &[u8]) -> u32 {
+    let mut joined = [0; HEADER_BYTES + SHORT_META_BYTES];
+    let Some(joined) = joined.get_mut(..HEADER_BYTES + meta.len()) else {
+        return crc32c_of_parts([&header[..], meta]);
+    };
+    joined[..HEADER_BYTES].copy_from_slice(header);
+    joined[HEADER_BYTES..].copy_from_slice(meta);
+    crc32c(joined)
+}
+
 /// CRC-32C (CRC-32/ISCSI). It is not inlined, so that crates that are not optimised get it from
 /// this one, which always is.
 #[inline(never)]
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(bytes)
+    if bytes.is_empty() { 0 } else { crc_fast::crc32_iscsi(bytes) }
 }
 
 /// [`crc32c`] over consecutive parts; 0 for no bytes.

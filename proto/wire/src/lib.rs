@@ -32,10 +32,10 @@ pub mod tenant_budget;
 
 pub use access::RoleAcceptor;
 pub use batching::yield_to_ready;
-pub use call::{CallError, Caller};
+pub use call::{CallError, Caller, PostedCall, Replied, ReplyList};
 pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
 pub use error::WireError;
-pub use frame::{Frame, Kind};
+pub use frame::{Frame, FrameRef, Kind, Received};
 pub use greeting::{Greeting, Identity, Party};
 pub use outbox::{Closed, TrySendError};
 pub use tcp_info::Segments;

@@ -181,6 +181,20 @@ impl Outbox {
         Ok(())
     }
 
+    /// Queues a copy of these parts as one message, if there is room now.
+    ///
+    /// # Errors
+    /// `Closed` or `Full`: nothing was queued.
+    pub(crate) fn try_send_copy(&self, parts: [&[u8]; 3]) -> Result<(), TrySendError> {
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        let mut queue = self.0.0.lock();
+        queue.room_for(bytes)?;
+        queue.bytes += bytes;
+        parts.into_iter().for_each(|part| queue.batch.push_copied(part));
+        self.0.0.wake_writer(queue);
+        Ok(())
+    }
+
     /// Accepts no more messages. Those that are queued are still sent, then the write half is shut
     /// down.
     pub(crate) fn close(&self) {

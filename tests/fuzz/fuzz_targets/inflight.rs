@@ -7,7 +7,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use spline_nebd::frontend::vhost::inflight_record::{InflightRegion, QueueRecord, Recovered};
+use spline_virtqueue::inflight_record::{InflightRegion, QueueRecord, Recovered};
 use std::collections::HashSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;

@@ -10,12 +10,11 @@
 
 use libfuzzer_sys::fuzz_target;
 use rustix::fs::MemfdFlags;
-use spline_nebd::backend::export_info::Export;
-use spline_nebd::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
-use spline_nebd::frontend::vhost::request::{self, Command};
-use spline_nebd::frontend::vhost::status_codes::BlkStatus;
-use spline_nebd::frontend::vhost::virtqueue::QueueStart;
-use spline_nebd::frontend::vhost::virtqueue::{
+use spline_virtqueue::memory::{GuestMemory, RegionLayout, Segment};
+use spline_virtqueue::request::{self, Command, Disk};
+use spline_virtqueue::status_codes::BlkStatus;
+use spline_virtqueue::queue::QueueStart;
+use spline_virtqueue::queue::{
     Chain, FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings,
 };
 use spline_types::{BlockOp, BlockSize, Geometry};
@@ -36,7 +35,7 @@ const SIZE: u64 = 64 << 20;
 
 struct Guest {
     memory: Arc<GuestMemory>,
-    export: Export,
+    disk: Disk,
 }
 
 thread_local! {
@@ -55,14 +54,8 @@ fn guest() -> Guest {
     let again: OwnedFd = fd.try_clone().expect("duplicates");
     let memory = GuestMemory::map(vec![(layout(0, FIRST), fd), (layout(FIRST, BYTES), again)])
         .expect("maps");
-    let export = Export {
-        name: "disk0".into(),
-        description: String::new(),
-        geometry: Geometry { size: SIZE, block_size: BlockSize::B4096 },
-        traits: Default::default(),
-        read_only: false,
-    };
-    Guest { memory: Arc::new(memory), export }
+    let disk = Disk { geometry: Geometry { size: SIZE, block_size: BlockSize::B4096 }, read_only: false };
+    Guest { memory: Arc::new(memory), disk }
 }
 
 /// Writes to memory from this address on, as far as it reaches.
@@ -159,7 +152,7 @@ fn answer(guest: &Guest, queue: &mut Queue, chain: &mut Chain, writethrough: boo
     let memory = Arc::clone(queue.memory());
     check(&memory, &chain.readable, chain.readable_bytes);
     check(&memory, &chain.writable, chain.writable_bytes);
-    let Ok((command, status)) = request::parse(chain, &memory, &guest.export, writethrough) else {
+    let Ok((command, status)) = request::parse(chain, &memory, guest.disk, writethrough) else {
         return;
     };
     check(&memory, &[status], 1);

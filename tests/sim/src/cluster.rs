@@ -466,6 +466,7 @@ impl Cluster {
             checkpoint_log: self.plan.checkpoint_log.into(),
             log_segment: self.plan.log_segment.into(),
             log_segment_min: 0,
+            general_read_every: self.plan.fast_paths.general_read_every(),
             scrub_rate: "0".into(),
             ..Default::default()
         }

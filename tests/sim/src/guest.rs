@@ -7,6 +7,7 @@
 use crate::cluster::{Cluster, Node, Role, block_on, direct};
 use crate::history::{Kind, Moment, Operation};
 use crate::kernel::scheduler::Event;
+use crate::link::Link;
 use crate::ownership::{self, Account};
 use crate::plan::{chance, draw, one_of, up_to};
 use crate::sectors::{self, REGION_SECTORS, SECTORS, Value, ZEROS};
@@ -86,7 +87,7 @@ impl Request {
 
 /// Executes one request. Returns the values of a read.
 async fn execute(
-    engine: &dyn Engine,
+    link: &Link<'_>,
     request: &Request,
     ends_in_crc: bool,
 ) -> Result<Vec<Value>, Fault> {
@@ -95,7 +96,7 @@ async fn execute(
     let payload = sectors::encode(written, number, ends_in_crc).into();
     let (id, range) = (RequestId::new(number.into()), sectors::range_of(&sectors));
 
-    let answer = engine.execute(BlockRequest { id, op, range, fua: false }, payload).await?;
+    let answer = link.execute(BlockRequest { id, op, range, fua: false }, payload).await?;
     let EngineAnswer::Data(parts) = answer else { return Ok(Vec::new()) };
     Ok(sectors::decode(sectors, &parts.concat(), ends_in_crc).unwrap_or_else(|sector| {
         trace::violation(
@@ -107,16 +108,18 @@ async fn execute(
 
 /// Reads all sectors that guests use.
 pub(crate) async fn read_all(engine: &dyn Engine, ends_in_crc: bool) -> Result<Vec<Value>, Fault> {
-    let mut content = Vec::new();
+    let (link, mut content) = (Link::new(engine, 0.0), Vec::new());
     for sectors in sectors::regions() {
-        content.extend(execute(engine, &Request::new(BlockOp::Read, sectors), ends_in_crc).await?);
+        content.extend(execute(&link, &Request::new(BlockOp::Read, sectors), ends_in_crc).await?);
     }
     Ok(content)
 }
 
 /// Writes one block, outside of any history.
 pub(crate) async fn write_block(engine: &dyn Engine) -> Result<(), Fault> {
-    execute(engine, &Request::new(BlockOp::Write, 0..READ_SECTORS), false).await.map(drop)
+    execute(&Link::new(engine, 0.0), &Request::new(BlockOp::Write, 0..READ_SECTORS), false)
+        .await
+        .map(drop)
 }
 
 /// Makes the cluster engine of a gateway on the calling host.
@@ -234,20 +237,29 @@ impl Guest {
         self.node.keep(registry);
         let Some(engine) = self.open(&gateway).await else { return };
 
+        let link = Link::new(&*engine, self.cluster.plan.fast_paths.gateway_share());
+        tokio::select! {
+            biased;
+            () = self.use_volume(&link) => {}
+            never = link.collect() => match never {},
+        }
+    }
+
+    async fn use_volume(&self, link: &Link<'_>) {
         let again: Vec<_> =
             self.unanswered.borrow().values().map(|it| it.request.clone()).collect();
         coverage::add("request.sent_again", again.len() as u64);
-        self.submit(&*engine, again).await;
+        self.submit(link, again).await;
 
-        let readers = (0..self.cluster.plan.readers).map(|_| self.keep_reading(&*engine));
-        let (is_closing, _) = join(self.follow_orders(&*engine), join_all(readers)).await;
-        if is_closing { engine.close().await } else { self.lose("its session is lost") }
+        let readers = (0..self.cluster.plan.readers).map(|_| self.keep_reading(link));
+        let (is_closing, _) = join(self.follow_orders(link), join_all(readers)).await;
+        if is_closing { link.engine.close().await } else { self.lose("its session is lost") }
     }
 
     /// Returns true when the volume is to be closed, and false when the session is lost.
-    async fn follow_orders(&self, engine: &dyn Engine) -> bool {
+    async fn follow_orders(&self, link: &Link<'_>) -> bool {
         let mut orders = self.order.subscribe();
-        while !engine.status().borrow().lost {
+        while !link.engine.status().borrow().lost {
             let order = *orders.borrow_and_update();
             match order {
                 Order::Run => {
@@ -256,15 +268,15 @@ impl Guest {
                     self.volume.near.set(near);
                     let burst = (0..draw(1..=plan.burst_max))
                         .map(|_| Request::draw(near, plan.whole_blocks));
-                    self.submit(engine, burst.collect()).await;
+                    self.submit(link, burst.collect()).await;
                 }
                 Order::Stop | Order::Read => self.is_stopped.set(true),
                 Order::Close | Order::Trim => {
                     let all = |op| sectors::regions().map(|it| Request::new(op, it)).collect();
                     if order == Order::Trim {
-                        self.submit(engine, all(BlockOp::Discard)).await;
+                        self.submit(link, all(BlockOp::Discard)).await;
                     }
-                    self.submit(engine, all(BlockOp::Read)).await;
+                    self.submit(link, all(BlockOp::Read)).await;
                     return true;
                 }
             }
@@ -276,12 +288,12 @@ impl Guest {
     }
 
     /// Makes one read after the other while there are faults, also while a burst waits.
-    async fn keep_reading(&self, engine: &dyn Engine) {
-        while self.cluster.calm_since.get().is_none() && !engine.status().borrow().lost {
+    async fn keep_reading(&self, link: &Link<'_>) {
+        while self.cluster.calm_since.get().is_none() && !link.engine.status().borrow().lost {
             let order = *self.order.borrow();
             match order {
                 Order::Run | Order::Read => {
-                    self.submit(engine, vec![Request::draw_read(self.volume.near.get())]).await;
+                    self.submit(link, vec![Request::draw_read(self.volume.near.get())]).await;
                 }
                 Order::Stop => {}
                 Order::Close | Order::Trim => return,
@@ -338,16 +350,16 @@ impl Guest {
     }
 
     /// Executes requests in their order, some at once.
-    async fn submit(&self, engine: &dyn Engine, requests: Vec<Request>) {
+    async fn submit(&self, link: &Link<'_>, requests: Vec<Request>) {
         let run = |request: Request| async move {
-            let attempt = (engine.traits().epoch.get(), now());
+            let attempt = (link.engine.traits().epoch.get(), now());
             let earlier = self.unanswered.borrow().get(&request.number).map(|it| it.since);
             let since = earlier.unwrap_or(attempt.1.0);
             let waiting = Unanswered { request: request.clone(), since, attempt: Some(attempt) };
             self.unanswered.borrow_mut().insert(request.number, waiting);
             trace::request(format_args!("{} begins {request:?}", self.name));
 
-            let answer = execute(engine, &request, self.cluster.plan.defeats_checksums).await;
+            let answer = execute(link, &request, self.cluster.plan.defeats_checksums).await;
             trace::request(format_args!(
                 "{} ends {}: {:?}",
                 self.name,

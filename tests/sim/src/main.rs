@@ -22,6 +22,7 @@ mod history;
 mod interposition;
 mod intruder;
 mod kernel;
+mod link;
 mod merge_audit;
 mod operator;
 mod ownership;

@@ -103,6 +103,32 @@ impl Focus {
     }
 }
 
+/// How often reads skip the fast paths, each by an index into never, at times, and always.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FastPaths {
+    gateway: usize,
+    chunkserver: usize,
+}
+
+impl FastPaths {
+    /// By the seed itself, so that nothing else that it draws depends on them.
+    fn of(seed: u64) -> Self {
+        const SKIPS: [usize; 5] = [0, 0, 1, 1, 2];
+        let skips = |number: u64| SKIPS[number as usize % SKIPS.len()];
+        Self { gateway: skips(seed), chunkserver: skips(seed / SKIPS.len() as u64) }
+    }
+
+    /// The share of reads that a gateway offers to its fast path.
+    pub(crate) fn gateway_share(self) -> f64 {
+        [1.0, 0.5, 0.0][self.gateway]
+    }
+
+    /// The chunkserver's setting.
+    pub(crate) fn general_read_every(self) -> u32 {
+        [0, 3, 1][self.chunkserver]
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     /// For how long there are faults.
@@ -142,6 +168,7 @@ pub(crate) struct Plan {
     pub(crate) readers: usize,
     /// Of each gateway, for the parents of clones.
     pub(crate) cache_bytes: u64,
+    pub(crate) fast_paths: FastPaths,
     /// The policy of all volumes.
     pub(crate) on_unavailable: OnUnavailable,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
@@ -227,6 +254,7 @@ impl Plan {
             burst_max: one_of(&[4, 12, 30]),
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
             readers: usize::from(shares_machines),
+            fast_paths: FastPaths::of(seed),
             cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
             on_unavailable: OnUnavailable::Wait,
             defeats_checksums,

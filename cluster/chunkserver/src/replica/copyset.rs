@@ -5,6 +5,7 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
+pub(crate) mod fast_read;
 mod freeing;
 mod local_reads;
 pub mod reads;
@@ -26,14 +27,14 @@ use bytes::Bytes;
 use local_reads::Succession;
 use space::Admission;
 use spline_process::clock::Moment;
-use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, Role};
+use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, ReadLease, Role};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkserverId, Extent, Fault, Invalid, ReplicaId, Unavailable,
 };
 use spline_wire::chunk_messages::{EndedSessions, ReadMode, RequestTerms};
 use std::sync::{Arc, Mutex, RwLockReadGuard};
 use std::time::Instant;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Most requests of one copyset at once; more are refused as overloaded. Enough for two volumes.
 const INFLIGHT_REQUESTS: usize = 2048;
@@ -69,6 +70,28 @@ impl From<Outcome> for Served {
     fn from(outcome: Outcome) -> Self {
         Self { outcome, grant: None }
     }
+}
+
+/// What a request holds while it is under way.
+struct Permits<'a> {
+    request: SemaphorePermit<'a>,
+    bytes: SemaphorePermit<'a>,
+}
+
+impl Permits<'_> {
+    /// Leaves it to the caller to return them. Returns how many are of the server's budget.
+    fn forget(self) -> usize {
+        let units = self.bytes.num_permits();
+        self.request.forget();
+        self.bytes.forget();
+        units
+    }
+}
+
+/// What must be in the log before a leader reads.
+enum Unlogged {
+    Seal,
+    Epoch,
 }
 
 /// One replica.
@@ -165,22 +188,7 @@ impl Copyset {
         terms: RequestTerms,
         payload: Bytes,
     ) -> Result<Served, Fault> {
-        if !fits(&command, payload.len()) {
-            return Err(Fault::Invalid(Invalid::Flags));
-        }
-        // Before anything that may wait for the disk, or for what requests hold that wait for it.
-        if command.op != ChunkOp::Peek && self.group.is_withdrawn() {
-            return Err(Fault::Unavailable(Unavailable::NotLeader));
-        }
-
-        let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
-        let _permit = self.inflight.try_acquire().map_err(overloaded)?;
-        let carried = if matches!(command.op, ChunkOp::Read | ChunkOp::Peek) {
-            command.range.length() as usize
-        } else {
-            payload.len()
-        };
-        let _bytes = self.server.admit(carried)?;
+        let _permits = self.let_in(&command, payload.len())?;
         if command.op == ChunkOp::Peek {
             // Repair and scrub wait until this replica has caught up.
             self.group.commit_held();
@@ -224,6 +232,23 @@ impl Copyset {
             }
         };
         outcome.map(Served::from)
+    }
+
+    /// Checks a request with so many bytes of payload, and counts it among those under way.
+    fn let_in(&self, command: &ChunkCommand, payload: usize) -> Result<Permits<'_>, Fault> {
+        if !fits(command, payload) {
+            return Err(Fault::Invalid(Invalid::Flags));
+        }
+        // Before anything that may wait for the disk, or for what requests hold that wait for it.
+        if command.op != ChunkOp::Peek && self.group.is_withdrawn() {
+            return Err(Fault::Unavailable(Unavailable::NotLeader));
+        }
+
+        let overloaded = |_| Fault::Unavailable(Unavailable::Overloaded);
+        let request = self.inflight.try_acquire().map_err(overloaded)?;
+        let is_read = matches!(command.op, ChunkOp::Read | ChunkOp::Peek);
+        let carried = if is_read { command.range.length() as usize } else { payload };
+        Ok(Permits { request, bytes: self.server.admit(carried)? })
     }
 
     /// As [`repair::Peek::here`].
@@ -336,43 +361,49 @@ impl Copyset {
     async fn read(&self, command: ChunkCommand, terms: RequestTerms) -> Result<Served, Fault> {
         for _ in 0..READ_TRIES {
             let lease = self.group.read_lease().await.map_err(fault_of)?;
-            self.ensure_valid_view(&command)?;
-            if command.view.snapshot && !self.is_sealed(&command) {
-                Box::pin(self.seal(&command)).await?;
-                continue;
-            }
-
-            let is_live = !command.view.snapshot && command.op != ChunkOp::Bitmap;
-            let has_session = is_live && command.fence.epoch.get() > 0;
-            // An id that no session has used has no grants to end, and must take no memory.
-            if is_live && !has_session && self.known_epoch(&command).get() > 0 {
-                self.grants().expect_takeover(command.chunk.volume, Moment::now());
-            }
-            if has_session && self.known_epoch(&command) < command.fence.epoch {
-                // The rare cases are boxed, so that the state of every request stays small.
-                Box::pin(self.log_epoch(&command, terms.ended)).await?;
-                continue;
-            }
-            let outcome = self.read_repairing(command).await;
-            // A map that was dropped meanwhile has read as zeros, and a newer session may have
-            // written.
-            self.ensure_valid_view(&command)?;
-            // If the process was suspended in between, the data may be out of date.
-            if lease.still_held() {
-                let outcome = match outcome {
-                    Ok(outcome) => outcome?,
-                    Err(error) => return Err(Box::pin(self.read_failed(&command, error)).await),
-                };
-                let grant = match terms.mode {
-                    ReadMode::AskGrant(server) if command.op == ChunkOp::Read => {
-                        self.grant(&command, server, &lease)
+            // The rare cases are boxed, so that the state of every request stays small.
+            match self.before_read(&command)? {
+                Some(Unlogged::Seal) => Box::pin(self.seal(&command)).await?,
+                Some(Unlogged::Epoch) => Box::pin(self.log_epoch(&command, terms.ended)).await?,
+                None => {
+                    let outcome = self.read_repairing(command).await;
+                    if !self.counts_after_read(&command, &lease)? {
+                        continue;
                     }
-                    _ => None,
-                };
-                return Ok(Served { outcome, grant });
+                    let outcome = match outcome {
+                        Ok(outcome) => outcome?,
+                        Err(error) => return Err(Box::pin(self.read_failed(&command, error)).await),
+                    };
+                    return Ok(Served { outcome, grant: self.grant(&command, terms.mode, &lease) });
+                }
             }
         }
         Err(Fault::Unavailable(Unavailable::Unreachable))
+    }
+
+    /// The checks of a leader that has its lease and is about to read.
+    fn before_read(&self, command: &ChunkCommand) -> Result<Option<Unlogged>, Fault> {
+        self.ensure_valid_view(command)?;
+        if command.view.snapshot && !self.is_sealed(command) {
+            return Ok(Some(Unlogged::Seal));
+        }
+
+        let is_live = !command.view.snapshot && command.op != ChunkOp::Bitmap;
+        let has_session = is_live && command.fence.epoch.get() > 0;
+        // An id that no session has used has no grants to end, and must take no memory.
+        if is_live && !has_session && self.known_epoch(command).get() > 0 {
+            self.grants().expect_takeover(command.chunk.volume, Moment::now());
+        }
+        let is_new = has_session && self.known_epoch(command) < command.fence.epoch;
+        Ok(is_new.then_some(Unlogged::Epoch))
+    }
+
+    /// Whether a leader may return what it has just read.
+    fn counts_after_read(&self, command: &ChunkCommand, lease: &ReadLease) -> Result<bool, Fault> {
+        // A map that was dropped meanwhile has read as zeros, and a newer session may have written.
+        self.ensure_valid_view(command)?;
+        // If the process was suspended in between, the data may be out of date.
+        Ok(lease.still_held())
     }
 
     /// Reads from this replica. Damaged blocks are repaired from the peers.

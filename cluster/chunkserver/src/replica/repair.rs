@@ -272,10 +272,16 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
 
 /// Whether everything that was in the log at the start has been applied.
 pub fn is_replayed(shared: &Shared, group: &Group) -> bool {
+    let until = shared.replay_until.load(Ordering::Acquire);
+    // Each read of a follower asks, and the status allocates.
+    if group.applied() >= Some(until) {
+        return true;
+    }
+
     let status = group.status();
     let applied = status.applied.map_or(0, |position| position.index);
     // A leader may have cut the end of the log off since the start.
-    applied >= shared.replay_until.load(Ordering::Acquire) || status.applied >= status.last_log
+    applied >= until || status.applied >= status.last_log
 }
 
 async fn restore_chunk(
@@ -512,5 +518,5 @@ async fn call(
         .and_then(Result::ok)
         .ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
     Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
-    Ok(frame.into_payload())
+    Ok(frame.payload)
 }

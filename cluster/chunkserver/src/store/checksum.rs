@@ -32,15 +32,27 @@ pub fn of_block(id: ChunkId, block: u32, bytes: &[u8]) -> u32 {
 /// The checksum of a block whose content is known to be damaged. No data matches it.
 pub const DAMAGED: u32 = 1;
 
+/// The crc32c of the bytes that match a block's checksum; `None` if the checksum does not tell.
+pub fn crc_of_block(id: ChunkId, block: u32, sum: u32) -> Option<u32> {
+    (sum > DAMAGED + RESERVED_SHIFT).then(|| sum ^ of_address(id, block))
+}
+
+/// What is added to a checksum that would have a reserved value.
+const RESERVED_SHIFT: u32 = 2;
+
 fn with_address(id: ChunkId, block: u32, crc: u32) -> u32 {
+    match crc ^ of_address(id, block) {
+        reserved @ (0 | DAMAGED) => reserved + RESERVED_SHIFT,
+        sum => sum,
+    }
+}
+
+fn of_address(id: ChunkId, block: u32) -> u32 {
     let mut address = [0; 16];
     address[..8].copy_from_slice(&id.volume.get().to_le_bytes());
     address[8..12].copy_from_slice(&id.index.get().to_le_bytes());
     address[12..].copy_from_slice(&block.to_le_bytes());
-    match crc ^ crc32c(&address) {
-        reserved @ (0 | DAMAGED) => reserved + 2,
-        sum => sum,
-    }
+    crc32c(&address)
 }
 
 /// CRC-64/NVME of which blocks are there, and of their checksums. It does not depend on where they
@@ -99,6 +111,16 @@ mod tests {
         assert_eq!(sum, of_block(id, 7, &ZERO_BLOCK));
         assert_ne!(sum, of_block(id, 8, &ZERO_BLOCK));
         assert_ne!(sum, of_block(other, 7, &ZERO_BLOCK));
+    }
+
+    #[test]
+    fn a_checksum_tells_the_crc_of_its_block_unless_it_stands_for_two() {
+        let id = ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(2) };
+        for unshifted in 0..8 {
+            let crc = unshifted ^ of_address(id, 7);
+            let told = crc_of_block(id, 7, with_address(id, 7, crc));
+            assert_eq!(told, (unshifted > 3).then_some(crc), "{unshifted}");
+        }
     }
 
     #[test]

@@ -47,7 +47,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use import::Import;
-pub use reads::{Blocks, PartHash};
+pub use reads::{Blocks, PartHash, RunRead, Verified};
 pub use writes::DamagedBlock;
 pub(super) use writes::partial_blocks;
 

@@ -29,6 +29,7 @@ use super::resource_waits::ShortageWaits;
 use super::slab::Slab;
 use super::{Slabs, StoreError};
 use crate::config::CACHE_BYTES_MIN;
+use crate::decline::Decline;
 use crate::store::block_address::PAGE_SUMS;
 use block_cache::{BLOCK_COST, BlockCache};
 use bytes::Bytes;
@@ -40,7 +41,7 @@ use futures_util::FutureExt;
 use futures_util::future::{join, try_join_all};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use spline_disk::{AlignedBuffer, DiskQueue};
+use spline_disk::{AlignedBuffer, DiskQueue, FileRange, ReadList};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::collections::BTreeSet;
 use std::io;
@@ -326,6 +327,30 @@ impl SlotIo {
             data.as_mut()[at.since(first) * BLOCK..][..BLOCK].copy_from_slice(&block);
         }
         Ok(Some((data.freeze(), sums?)))
+    }
+
+    /// Returns where a run lies, and its checksums, if one read of the disk is all that
+    /// [`SlotIo::read`] would do.
+    ///
+    /// # Errors
+    /// What else it would do.
+    pub fn locate(&self, first: Address, count: usize) -> Result<(FileRange, Sums), Decline> {
+        let sums = {
+            let mut memory = self.memory();
+            if memory.buffer.within(first, count).next().is_some() {
+                return Err(Decline::Buffered);
+            }
+            memory.sums.get(first, count).map_err(|_| Decline::NotLoaded)?
+        };
+
+        let slab = self.slabs.find(first.slot()).ok_or(Decline::NotLoaded)?;
+        let file = slab.file().ok_or(Decline::NotLoaded)?;
+        Ok((FileRange { file, at: slab.block_at(first), bytes: count * BLOCK }, sums))
+    }
+
+    /// A new list for reads of what [`SlotIo::locate`] has found.
+    pub fn read_list(&self) -> ReadList {
+        ReadList::new(self.queue.clone())
     }
 
     /// Keeps what is put from now on in memory, until the result is dropped.

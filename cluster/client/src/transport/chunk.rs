@@ -10,9 +10,11 @@ use spline_rpc::cluster_id::ClusterId;
 use spline_trust::Role;
 use spline_types::lock::RwLock;
 use spline_types::{ChunkCommand, ChunkserverId, CopysetId};
-use spline_wire::chunk_messages::{Reply, RequestTerms, encode_request_with};
+use spline_wire::chunk_messages::{Reply, RequestTerms, encode_request_with, request_meta};
 use spline_wire::relay::Server;
-use spline_wire::{CallError, Caller, Greeting, Identity, Kind, Party};
+use spline_wire::{
+    CallError, Caller, Greeting, Identity, Kind, Party, PostedCall, Received, ReplyList,
+};
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use tokio::runtime::{self, Handle};
@@ -57,22 +59,21 @@ impl Chunkservers {
             if command.copyset == CopysetId::WORKERS { Role::Worker } else { Role::Chunkserver };
         let caller = self.ready_caller(to, role, deadline);
         let meta = |level| encode_request_with(command, terms, level);
-        let frame = caller.call(Kind::ChunkRequest, meta, payload, deadline).await?;
-        let reply = Reply::decode(&frame.meta)
-            .ok()
-            .filter(|_| frame.kind == Kind::ChunkReply)
-            .ok_or_else(|| {
-                tracing::error!(
-                    %to,
-                    kind = ?frame.kind,
-                    meta = ?frame.meta,
-                    "chunkserver returned an invalid answer; check that both have the same version"
-                );
-                CallError::Lost("reply could not be understood".into())
-            })?;
-        let result = reply.result.map(|()| frame.into_payload());
-        let Reply { leader_hint, replication, grant, .. } = reply;
-        Ok(Answer { result, leader_hint, replication, grant })
+        answer_in(caller.call(Kind::ChunkRequest, meta, payload, deadline).await?, to)
+    }
+
+    /// Sends a read to a chunkserver if this runtime has a connection to it.
+    pub(super) fn post(
+        &self,
+        to: SocketAddr,
+        command: &ChunkCommand,
+        terms: RequestTerms,
+        replies: &ReplyList,
+        tag: u64,
+    ) -> Option<PostedCall> {
+        let known = self.known.read();
+        let caller = known.callers.get(&(to, Role::Chunkserver, Handle::current().id()))?;
+        replies.post(caller, Kind::ChunkRequest, |level| request_meta(command, terms, level), tag)
     }
 
     /// Connects, if there is no connection yet. A failure is left to the next attempt.
@@ -145,6 +146,21 @@ impl Chunkservers {
         new.set_relays(known.relays_to(to));
         known.callers.entry(key).or_insert(new).clone()
     }
+}
+
+/// Decodes the reply of the server at `from`.
+pub(crate) fn answer_in(frame: Received, from: SocketAddr) -> Outcome {
+    let reply = Reply::decode(&frame.meta).ok().filter(|_| frame.kind == Kind::ChunkReply);
+    let Some(Reply { result, leader_hint, replication, grant }) = reply else {
+        tracing::error!(
+            to = %from,
+            kind = ?frame.kind,
+            meta = ?frame.meta,
+            "chunkserver returned an invalid answer; check that both have the same version"
+        );
+        return Err(CallError::Lost("reply could not be understood".into()));
+    };
+    Ok(Answer { result: result.map(|()| frame.payload), leader_hint, replication, grant })
 }
 
 impl KnownPeer {

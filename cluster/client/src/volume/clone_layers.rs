@@ -10,15 +10,18 @@
 //! show, so it may arrive at any time.
 
 pub(crate) mod bitmap_cache;
+pub(super) mod one_layer;
 mod overlay;
 
 use crate::layer::{Layer, is_layered};
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Network;
 use crate::volume::{ChunkView, Session, Writers, answer_of};
+use bitmap_cache::CachedBitmap;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use overlay::{OwnData, between, padded, zeros};
+use spline_process::clock::Moment;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::space::SpacePriority;
 use spline_types::{
@@ -48,6 +51,24 @@ pub(crate) struct LayerRead {
     pub(crate) op: ChunkOp,
     pub(crate) range: ChunkRange,
     pub(crate) give_up_at: Option<Instant>,
+}
+
+/// What is known of a chunk's clone bitmap when a request begins.
+struct Inquiry {
+    known: CachedBitmap,
+    aim: ChunkView,
+    now: Instant,
+    moment: Moment,
+}
+
+/// The part of a read that the first of `layers` has, and the layers below that one.
+fn in_first(layers: &[Layer], look: LayerRead) -> Option<(Span, &Layer, &[Layer])> {
+    let LayerRead { chunk, op, range, .. } = look;
+    let (layer, below) = layers.split_first()?;
+    let (copyset, inside) = layer.locate(chunk)?;
+    let range = between(range.offset(), range.end().min(inside))?;
+    let chunk = ChunkId { volume: layer.volume, index: chunk };
+    Some((Span { copyset, chunk, op, range }, layer, below))
 }
 
 impl<N: Network> Session<N> {
@@ -130,11 +151,16 @@ impl<N: Network> Session<N> {
         }
     }
 
-    async fn look_at_clone(&self, span: Span, look: LayerRead) -> Result<SpanAnswer, Fault> {
+    /// Whether a read of the clone's chunk may go by the cached clone bitmap.
+    fn goes_by_cache(&self, chunk: ChunkIndex) -> bool {
         // A backup is far slower than the clone, which a worker may be flattening.
-        let bottom = self.layers.last().and_then(|layer| layer.segments.copyset_of(look.chunk));
+        let bottom = self.layers.last().and_then(|layer| layer.segments.copyset_of(chunk));
         // Without layers, most writes do not pass the cache.
-        let mut by_cache = bottom != Some(CopysetId::WORKERS) && !self.layers.is_empty();
+        bottom != Some(CopysetId::WORKERS) && !self.layers.is_empty()
+    }
+
+    async fn look_at_clone(&self, span: Span, look: LayerRead) -> Result<SpanAnswer, Fault> {
+        let mut by_cache = self.goes_by_cache(look.chunk);
         let mut has_failed = false;
         loop {
             let own = self.own(span, ChunkView::CLONE, std::mem::take(&mut by_cache), look).await?;
@@ -253,13 +279,7 @@ impl<N: Network> Session<N> {
     ) -> BoxFuture<'a, Result<SpanAnswer, Fault>> {
         Box::pin(async move {
             let LayerRead { chunk, op, range, give_up_at } = look;
-            let found = layers.split_first().and_then(|(layer, below)| {
-                let (copyset, inside) = layer.locate(chunk)?;
-                let range = between(range.offset(), range.end().min(inside))?;
-                let chunk = ChunkId { volume: layer.volume, index: chunk };
-                Some((Span { copyset, chunk, op, range }, layer, below))
-            });
-            let Some((span, &Layer { era, zero_gaps, .. }, below)) = found else {
+            let Some((span, &Layer { era, zero_gaps, .. }, below)) = in_first(layers, look) else {
                 return Ok(zeros(op, range.length()));
             };
             let plain = if is_layered(below, chunk) {
@@ -296,22 +316,15 @@ impl<N: Network> Session<N> {
         by_cache: bool,
         look: LayerRead,
     ) -> Result<Option<Box<OwnData>>, Fault> {
-        let known = self.bitmaps.of(span.chunk);
-        let now = Instant::now();
-        let moment = self.network.now();
-        let is_live = aim == ChunkView::CLONE;
-
-        if by_cache
-            && known.is_uncovered(span.range, now)
-            && (!is_live || self.bitmaps.is_trusted(moment))
-        {
+        let inquiry = self.inquire(span.chunk, aim);
+        if by_cache && self.shows_layer(&inquiry, span.range) {
             self.metrics.bitmap_hits.inc();
             return Ok(None);
         }
 
         // A follower's clone bitmap may lack recent changes outside the range, so it teaches
         // nothing. It is asked only where the chunk is known to have data.
-        let may_be_local = by_cache && known.has_any(span.range);
+        let may_be_local = by_cache && inquiry.known.has_any(span.range);
         let local = if may_be_local { self.read_locally(span, aim).await } else { None };
         let is_from_leader = local.is_none();
         let mut body = match local {
@@ -321,11 +334,7 @@ impl<N: Network> Session<N> {
 
         let bitmap = bitmap_of(&span, &mut body)?;
         if is_from_leader {
-            known.learn(&bitmap, now);
-            // Otherwise somebody else changes the clone at any time.
-            if is_live && self.eras.has_session() && self.writers == Writers::Sole {
-                self.bitmaps.confirmed(moment);
-            }
+            self.learn(&inquiry, &bitmap);
         }
 
         if bitmap.has_any(span.range) {
@@ -336,6 +345,27 @@ impl<N: Network> Session<N> {
             })))
         } else {
             Ok(None)
+        }
+    }
+
+    fn inquire(&self, chunk: ChunkId, aim: ChunkView) -> Inquiry {
+        let (now, moment) = (Instant::now(), self.network.now());
+        Inquiry { known: self.bitmaps.of(chunk), aim, now, moment }
+    }
+
+    /// Whether the layer below is known to show in all of a range.
+    fn shows_layer(&self, inquiry: &Inquiry, range: ChunkRange) -> bool {
+        inquiry.known.is_uncovered(range, inquiry.now)
+            && (inquiry.aim != ChunkView::CLONE || self.bitmaps.is_trusted(inquiry.moment))
+    }
+
+    /// Notes the clone bitmap in a leader's answer.
+    fn learn(&self, inquiry: &Inquiry, bitmap: &CloneBitmap) {
+        inquiry.known.learn(bitmap, inquiry.now);
+        // Otherwise somebody else changes the clone at any time.
+        let is_live = inquiry.aim == ChunkView::CLONE;
+        if is_live && self.eras.has_session() && self.writers == Writers::Sole {
+            self.bitmaps.confirmed(inquiry.moment);
         }
     }
 

@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// A local replica that answers no read for so long is avoided.
-const SILENCE: Duration = Duration::from_millis(20);
+pub(super) const SILENCE: Duration = Duration::from_millis(20);
 /// So is one that answers other reads, but not this one for so long.
-const READ_LIMIT: Duration = Duration::from_millis(250);
+pub(super) const READ_LIMIT: Duration = Duration::from_millis(250);
 
 /// A change of the session that has been sent. Unless it is told its place in the log, it counts as
 /// failed when it is dropped.
@@ -55,6 +55,13 @@ pub(super) struct GrantRequest {
     since: Moment,
 }
 
+/// A read that the replica on this host may answer.
+pub(super) struct LocalRead {
+    subject: Subject,
+    pub(super) replica: LocalReplica,
+    pub(super) terms: RequestTerms,
+}
+
 impl<N: Network> Session<N> {
     /// As [`Session::call_with`], but a read goes to the replica on this host if it may.
     pub(crate) async fn call_nearest(
@@ -73,42 +80,57 @@ impl<N: Network> Session<N> {
 
     /// Returns the local replica's answer to a read; `None` if the leader must be asked.
     pub(crate) async fn read_locally(&self, span: Span, aim: ChunkView) -> Option<Bytes> {
-        let subject = subject_of(&span, aim, self.writers)?;
+        let mut read = self.begin_local_read(&span, aim)?;
+        let started = Instant::now();
+        // Boxed, so that the state of every request stays small.
+        let outcome = Box::pin(self.ask_follower(&span, aim, &mut read)).await;
+
+        let body = self.end_local_read(&span, &read, outcome)?;
+        self.metrics.answered(span.op, started.elapsed());
+        Some(body)
+    }
+
+    /// `None` if the leader must be asked.
+    pub(super) fn begin_local_read(&self, span: &Span, aim: ChunkView) -> Option<LocalRead> {
+        let subject = subject_of(span, aim, self.writers)?;
         let replica = self.routes.local_replica(span.copyset)?;
         if self.is_changing(subject) || self.fence.is_shut() {
             return None;
         }
-        let needed = self.local_reads.lock().of(span.copyset).needed(subject, Moment::now())?;
 
-        let started = Instant::now();
-        // Boxed, so that the state of every request stays small.
-        let outcome = Box::pin(self.ask_follower(&span, aim, replica, needed)).await;
+        let needed = self.local_reads.lock().of(span.copyset).needed(subject, Moment::now())?;
+        let terms = RequestTerms { mode: ReadMode::Follower { needed }, ..Default::default() };
+        Some(LocalRead { subject, replica, terms })
+    }
+
+    /// Returns the payload of the replica's answer; `None` if the leader must be asked after all.
+    pub(super) fn end_local_read(
+        &self,
+        span: &Span,
+        &LocalRead { subject, replica, .. }: &LocalRead,
+        outcome: Outcome,
+    ) -> Option<Bytes> {
+        match outcome {
+            Ok(_) => self.routes.note_local_answer(replica.server),
+            Err(_) => self.routes.avoid(replica.server),
+        }
         let is_banned = self.network.is_banned(replica.server);
-        let (Ok(Answer { result: Ok(body), .. }), false) = (&outcome, is_banned) else {
+        let (Ok(Answer { result: Ok(body), .. }), false) = (outcome, is_banned) else {
             self.local_reads.lock().of(span.copyset).note_refusal(Moment::now());
-            if outcome.is_err() {
-                self.routes.avoid(replica.server);
-            }
             self.metrics.local_refusals.inc();
             return None;
         };
 
         // The replica may have applied a change that began meanwhile, and the leader may not.
-        if self.is_overtaken(&span, subject) || self.fence.is_shut() {
+        if self.is_overtaken(span, subject) || self.fence.is_shut() {
             return None;
         }
         self.metrics.local_reads.inc();
-        self.metrics.answered(span.op, started.elapsed());
-        Some(body.clone())
+        Some(body)
     }
 
-    async fn ask_follower(
-        &self,
-        &Span { copyset, chunk, op, range }: &Span,
-        aim: ChunkView,
-        replica: LocalReplica,
-        needed: u64,
-    ) -> Outcome {
+    /// The command of a read that has no seq, because no floor need wait for it.
+    pub(super) fn read_command(&self, span: &Span, aim: ChunkView) -> ChunkCommand {
         let (fence, view) = match aim {
             ChunkView::Session { layered } => (
                 FenceTag { epoch: self.attempts.epoch(), ..NO_SESSION },
@@ -116,29 +138,34 @@ impl<N: Network> Session<N> {
             ),
             ChunkView::Anybody(view) => (NO_SESSION, view),
         };
-        let command = ChunkCommand { copyset, chunk, op, range, fence, view };
-        let terms = RequestTerms { mode: ReadMode::Follower { needed }, ..Default::default() };
-        let deadline = Instant::now() + READ_LIMIT;
+        let &Span { copyset, chunk, op, range } = span;
+        ChunkCommand { copyset, chunk, op, range, fence, view }
+    }
 
+    /// Whether the replica of a read has answered any other since the last call.
+    pub(super) fn is_answering(&self, span: &Span, read: &mut LocalRead) -> bool {
+        let now = self.routes.local_replica(span.copyset).map(|it| it.answers);
+        now.is_some_and(|now| std::mem::replace(&mut read.replica.answers, now) != now)
+    }
+
+    async fn ask_follower(&self, span: &Span, aim: ChunkView, read: &mut LocalRead) -> Outcome {
+        let (command, deadline) = (self.read_command(span, aim), Instant::now() + READ_LIMIT);
         let _inflight = self.metrics.enter();
-        let attempt = self.network.attempt(replica.address, &command, terms, Vec::new(), deadline);
+        let attempt =
+            self.network.attempt(read.replica.address, &command, read.terms, Vec::new(), deadline);
         let mut attempt = std::pin::pin!(attempt);
-        let counted =
-            |outcome: Outcome| outcome.inspect(|_| self.routes.note_local_answer(replica.server));
 
-        let mut answers = replica.answers;
         loop {
             if let Ok(outcome) = timeout(SILENCE, &mut attempt).await {
-                return counted(outcome);
+                return outcome;
             }
             // After a pause of this process, answers may wait to be read.
             tokio::task::yield_now().await;
             if let Some(outcome) = (&mut attempt).now_or_never() {
-                return counted(outcome);
+                return outcome;
             }
-            match self.routes.local_replica(copyset) {
-                Some(now) if now.answers != answers => answers = now.answers,
-                _ => return Err(CallError::Deadline),
+            if !self.is_answering(span, read) {
+                return Err(CallError::Deadline);
             }
         }
     }

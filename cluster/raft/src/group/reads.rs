@@ -90,17 +90,15 @@ impl Group {
     /// `NotLeader` if this replica does not lead or reaches no majority.
     pub async fn read_lease(&self) -> Result<ReadLease, ProposeError> {
         let member = &self.member;
-        if let Some(leader) = held_lease(member) {
-            member.metrics.reads_by_lease.inc();
-            return Ok(ReadLease { leased: Some((member.clone(), leader)) });
+        if let Some(lease) = self.held_read_lease() {
+            return Ok(lease);
         }
         self.require_leader()?;
 
         let begun = Moment::now();
         let mut failed = member.round.lock().await;
-        if let Some(leader) = held_lease(member) {
-            member.metrics.reads_by_lease.inc();
-            return Ok(ReadLease { leased: Some((member.clone(), leader)) });
+        if let Some(lease) = self.held_read_lease() {
+            return Ok(lease);
         }
         self.require_leader()?;
 
@@ -117,6 +115,13 @@ impl Group {
                 Err(ProposeError::NotLeader { leader: self.other_leader() })
             }
         }
+    }
+
+    /// As [`Group::read_lease`], if that need not wait.
+    pub fn held_read_lease(&self) -> Option<ReadLease> {
+        let leader = held_lease(&self.member)?;
+        self.member.metrics.reads_by_lease.inc();
+        Some(ReadLease { leased: Some((self.member.clone(), leader)) })
     }
 
     /// Returns this replica's leadership, once its state has all that earlier leaders have

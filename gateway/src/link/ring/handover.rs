@@ -5,7 +5,8 @@
 //! requests that have not ended when the link is given away are withdrawn, and nebd sends them
 //! again.
 
-use super::{RingLink, requests};
+use super::RingLink;
+use super::requests::{self, Asker};
 use crate::link::{WindsUp, data_of};
 use crate::session::frozen_link::{Freeze, Frozen, FrozenRegion};
 use spline_link::Message;
@@ -48,6 +49,7 @@ impl RingLink {
     pub(super) async fn freeze(mut self, freeze: Freeze) {
         let stopped = Instant::now();
         let fenced = self.session.engine.fences();
+        let had_queues = self.takes_queues && self.ring.offers_queues();
         let drained = poll_fn(|cx| self.poll_drain(cx));
         if fenced {
             // A request that still runs has no effect once the next session has begun.
@@ -56,14 +58,16 @@ impl RingLink {
             drained.await;
         }
 
-        // A dropped future no longer touches nebd's memory.
+        // A dropped request no longer touches nebd's memory.
         self.running.clear();
+        self.fast = None;
         let mut withdrawn = 0;
         for ongoing in self.requests.drain() {
             withdrawn += 1;
             self.metrics.dropped(ongoing.request.op, data_of(&ongoing.request).into());
-            if self.ring.push(&requests::withdrawn(ongoing.request.id)).is_err() {
-                self.deaf = true;
+            // The others are in the records of their queues.
+            if matches!(ongoing.asker, Asker::Ring) {
+                self.deaf |= self.ring.push(&requests::withdrawn(ongoing.request.id)).is_err();
             }
         }
         let waiting = self.waiting.take().map(|(request, ..)| request);
@@ -73,8 +77,11 @@ impl RingLink {
         }
 
         self.publish();
-        if self.deaf {
-            // nebd has corrupted the ring: its link is closed.
+        self.return_queues();
+        let is_told = poll_fn(|cx| Poll::Ready(self.control.poll_flush(cx))).await;
+        // nebd has corrupted the ring, or does not read that it has its queues back: its link is
+        // closed.
+        if self.deaf || (had_queues && !matches!(is_told, Poll::Ready(Ok(())))) {
             return;
         }
 

@@ -1,4 +1,4 @@
-//! The unanswered requests of a link with a ring, and how they are executed.
+//! The unanswered requests of a link with a ring, and how their data reaches nebd's memory.
 //!
 //! Used by the link's `ring`. `complete_once`: a ticket identifies one request until it is removed.
 
@@ -9,17 +9,22 @@ use crate::link::memory_regions::{SharedData, vanished};
 use crate::session::admission::Permit;
 use crate::session::{Session, hung_up};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use slab::Slab;
 use spline_link::extents;
+use spline_link::queue_loan::ChainId;
 use spline_link::ring::RingAnswer;
-use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, Completion, Fault, RequestId};
+use spline_virtqueue::memory::Segment;
 use std::os::fd::OwnedFd;
+use std::pin::Pin;
 use std::sync::Weak;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// How long a check of the connection holds. In that time nebd can not have had its answer from
-/// another gateway.
-const CHECK_HOLDS: Duration = Duration::from_micros(100);
+/// How long a check of the connection holds. In that time another gateway can not have opened the
+/// session, which takes a commit of the metadata, and answered a request.
+const CHECK_HOLDS: Duration = Duration::from_millis(1);
 /// A check that takes longer than this is repeated.
 const SUSPENSION_MIN: Duration = Duration::from_millis(1);
 
@@ -27,29 +32,41 @@ const SUSPENSION_MIN: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(super) struct Connection {
     socket: Weak<OwnedFd>,
-    open_at: Mutex<Option<Instant>>,
+    open_at: Option<Instant>,
 }
 
 impl Connection {
     pub(super) fn new(socket: Weak<OwnedFd>) -> Self {
-        Self { socket, open_at: Mutex::default() }
+        Self { socket, open_at: None }
     }
 
-    fn is_closed(&self, now: Instant) -> bool {
-        let mut open_at = self.open_at.lock();
-        if open_at.is_none_or(|at| now >= at + CHECK_HOLDS) {
+    pub(super) fn is_closed(&mut self, now: Instant) -> bool {
+        if self.open_at.is_none_or(|at| now >= at + CHECK_HOLDS) {
             // A process is most often suspended at the end of a system call, such as this check.
             let is_closed =
                 hung_up(&self.socket) || (now.elapsed() > SUSPENSION_MIN && hung_up(&self.socket));
-            *open_at = (!is_closed).then_some(now);
+            self.open_at = (!is_closed).then_some(now);
         }
-        open_at.is_none()
+        self.open_at.is_none()
     }
+}
+
+/// Who waits for the answer to a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Asker {
+    /// nebd, by the request's id.
+    Ring,
+    /// The guest, in a borrowed queue.
+    Queue { chain: ChainId, status: Segment },
+    /// Nobody yet: its queue was returned, and nebd will ask. Its memory must not be touched.
+    Returned(ChainId),
 }
 
 /// A running request.
 pub(super) struct RunningRequest {
     pub(super) request: BlockRequest,
+    pub(super) asker: Asker,
+    pub(super) data: SharedData,
     /// Returned when the request is dropped.
     #[allow(dead_code, reason = "held for its drop")]
     pub(super) permit: Permit,
@@ -60,7 +77,7 @@ pub(super) struct RunningRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NotDone {
     Fault(Fault),
-    /// nebd has disconnected, and will send the request again.
+    /// nebd has disconnected or has its queue back, and will send the request again.
     Left,
 }
 
@@ -71,104 +88,87 @@ impl From<Fault> for NotDone {
 }
 
 /// Requests by ticket.
-#[derive(Default)]
-pub(super) struct Requests {
-    entries: Vec<Option<RunningRequest>>,
-    free: Vec<u32>,
-    len: usize,
+pub(super) type Requests = Slab<RunningRequest>;
+
+/// A request that an engine executes. It ends with its ticket.
+pub(super) struct Execution {
+    pub(super) ticket: usize,
+    pub(super) answer: BoxFuture<'static, Result<EngineAnswer, Fault>>,
 }
 
-impl Requests {
-    pub(super) fn insert(&mut self, ongoing: RunningRequest) -> u32 {
-        self.len += 1;
-        match self.free.pop() {
-            Some(ticket) => {
-                self.entries[ticket as usize] = Some(ongoing);
-                ticket
-            }
-            None => {
-                self.entries.push(Some(ongoing));
-                // There are no more tickets than entries in a ring.
-                (self.entries.len() - 1) as u32
-            }
-        }
-    }
+impl Future for Execution {
+    type Output = (usize, Result<EngineAnswer, Fault>);
 
-    pub(super) fn remove(&mut self, ticket: u32) -> Option<RunningRequest> {
-        let ongoing = self.entries.get_mut(ticket as usize)?.take()?;
-        self.free.push(ticket);
-        self.len -= 1;
-        Some(ongoing)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Removes all requests.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = RunningRequest> {
-        self.len = 0;
-        self.free.clear();
-        std::mem::take(&mut self.entries).into_iter().flatten()
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.answer.as_mut().poll(cx).map(|answer| (self.ticket, answer))
     }
 }
 
-/// Executes a request with a copy of its data. Returns how many bytes of extents were written
-/// into its memory.
-///
-/// Read data is not copied to nebd after it has closed `connection`. If this process was suspended
-/// in the meantime, another gateway may have answered the request, and the guest may have reused
-/// the memory.
-///
-/// # Errors
-/// The engine's fault; `Internal` if the memory has vanished; or `Left`.
-pub(super) async fn execute(
-    session: &Session,
-    buffers: &BufferPool,
-    connection: &Connection,
-    request: BlockRequest,
-    data: SharedData,
-) -> Result<u32, NotDone> {
-    let payload = match request.op {
-        BlockOp::Write if data.len() > 0 => {
-            let mut buffer = buffers.take(data.len());
-            data.copy_out(buffer.as_mut_slice()).map_err(|_| vanished(&session.name))?;
-            buffer.freeze()
-        }
-        _ => Bytes::new(),
-    };
-    match fitting(&request, session.execute(request, payload).await?)? {
-        EngineAnswer::Done => Ok(0),
-        EngineAnswer::Data(parts) => {
-            let mut at = 0;
-            for part in parts {
-                bring(session, &data, connection, at, &part)?;
-                at += part.len();
-            }
-            Ok(0)
-        }
-        EngineAnswer::Extents(list) => {
-            let fit = data.len() / extents::EXTENT_BYTES;
-            let bytes = extents::encode(&list[..list.len().min(fit)]);
-            bring(session, &data, connection, 0, &bytes)?;
-            // At most `EXTENTS_MAX` extents of twelve bytes.
-            Ok(bytes.len() as u32)
-        }
-    }
+/// What a request has brought.
+pub(super) enum Brought {
+    /// The data of a read, from the fast path.
+    Data(Bytes),
+    Answer(Result<EngineAnswer, Fault>),
 }
 
-/// Copies read data into nebd's memory, unless nebd has disconnected.
-fn bring(
-    session: &Session,
-    data: &SharedData,
-    connection: &Connection,
-    at: usize,
-    part: &[u8],
-) -> Result<(), NotDone> {
-    if connection.is_closed(Instant::now()) {
-        Err(NotDone::Left)
-    } else {
-        data.copy_in(at, part).map_err(|_| vanished(&session.name).into())
+impl RunningRequest {
+    /// A copy of a write's data; nothing for other requests.
+    ///
+    /// # Errors
+    /// `Internal` if the memory has vanished.
+    pub(super) fn payload(&self, session: &Session, buffers: &BufferPool) -> Result<Bytes, Fault> {
+        if self.request.op != BlockOp::Write || self.data.len() == 0 {
+            return Ok(Bytes::new());
+        }
+        let mut buffer = buffers.take(self.data.len());
+        self.data.copy_out(buffer.as_mut_slice()).map_err(|_| vanished(&session.name))?;
+        Ok(buffer.freeze())
+    }
+
+    /// Copies what the request has read into its memory. Returns how many bytes of extents that
+    /// were.
+    ///
+    /// Nothing is copied after nebd has closed `connection`. If this process was suspended in the
+    /// meantime, another gateway may have answered the request, and the guest may have reused the
+    /// memory.
+    ///
+    /// # Errors
+    /// The engine's fault; `Internal` if the memory has vanished; or `Left`.
+    pub(super) fn deliver(
+        &self,
+        brought: Brought,
+        session: &Session,
+        connection: &mut Connection,
+    ) -> Result<u32, NotDone> {
+        let mut bring = |at, part: &[u8]| {
+            if matches!(self.asker, Asker::Returned(_)) || connection.is_closed(Instant::now()) {
+                return Err(NotDone::Left);
+            }
+            self.data.copy_in(at, part).map_err(|_| vanished(&session.name).into())
+        };
+
+        let answer = match brought {
+            Brought::Data(data) => return bring(0, &data).map(|()| 0),
+            Brought::Answer(answer) => fitting(&self.request, answer?)?,
+        };
+        match answer {
+            EngineAnswer::Done => Ok(0),
+            EngineAnswer::Data(parts) => {
+                let mut at = 0;
+                for part in parts {
+                    bring(at, &part)?;
+                    at += part.len();
+                }
+                Ok(0)
+            }
+            EngineAnswer::Extents(list) => {
+                let fit = self.data.len() / extents::EXTENT_BYTES;
+                let bytes = extents::encode(&list[..list.len().min(fit)]);
+                bring(0, &bytes)?;
+                // At most `EXTENTS_MAX` extents of twelve bytes.
+                Ok(bytes.len() as u32)
+            }
+        }
     }
 }
 

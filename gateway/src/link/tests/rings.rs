@@ -1,6 +1,8 @@
 //! Links with a ring, from nebd's side: what is served, which errors close them, how they are
 //! handed over and resumed.
 
+mod queues;
+
 use super::*;
 use crate::service::watchdog::progress;
 use crate::session::frozen_link::{Freeze, Frozen};
@@ -58,7 +60,10 @@ async fn greet(mut stream: UnixStream, hello: &Hello, fds: &[BorrowedFd<'_>]) ->
 
 impl RingNebd {
     async fn open(stream: UnixStream, volume: &str) -> Self {
-        let (ring, fds) = NebdRing::create().expect("creates");
+        Self::open_with(stream, volume, NebdRing::create().expect("creates")).await
+    }
+
+    async fn open_with(stream: UnixStream, volume: &str, (ring, fds): (NebdRing, RingFds)) -> Self {
         let list = [fds.memory.as_fd(), fds.to_gateway.as_fd(), fds.to_nebd.as_fd()];
         let (stream, features) = greet(stream, &hello(volume, VersionRange::OURS), &list).await;
         assert_eq!(features, FEATURE_RING);
@@ -240,7 +245,9 @@ async fn what_makes_no_sense_cuts_the_link_and_no_other() {
         }),
         ("descriptors without frames", |nebd| {
             let socket = nebd.control.stream.as_fd();
-            fd_passing::send(socket, b"S", &[nebd.memory.fd(), nebd.memory.fd()]).expect("sends");
+            for _ in 0..2 {
+                fd_passing::send(socket, b"S", &[nebd.memory.fd(); 2]).expect("sends");
+            }
         }),
         ("a request on the socket", |nebd| {
             let flush = Header::request(request(1, BlockOp::Flush, 0, 0)).encode();

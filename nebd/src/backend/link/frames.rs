@@ -1,4 +1,4 @@
-//! Frames without a payload over a link's socket, and a link's ring: the part that NBD clients'
+//! Frames over a link's socket, and a link's ring: the part that NBD clients'
 //! requests and guests' requests share.
 //!
 //! Used by `stream::ring_transport`, `vhost::ring_transport` and [`lent_file`](super::lent_file).
@@ -9,7 +9,7 @@ use crate::sys::poller::Poller;
 use crate::sys::socket::{READS_PER_ITERATION, Received, read_after};
 use rustix::event::epoll::EventFlags;
 use spline_link::ring::NebdRing;
-use spline_link::{HEADER_BYTES, Header, Message, fd_passing};
+use spline_link::{HEADER_BYTES, Header, LoanCounters, Message, fd_passing};
 use spline_types::Epoch;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -38,6 +38,8 @@ pub struct LinkRing {
 pub enum Frame {
     /// A frame.
     Said(Message),
+    /// What the gateway has done with lent queues.
+    Counts(Box<LoanCounters>),
     /// Nothing more for now.
     Nothing,
     /// Its end.
@@ -55,6 +57,23 @@ pub enum News {
     /// The link has ended. Completions in the ring still count: these requests must not be
     /// executed again.
     Ended(LinkDown),
+    /// Only for a link that lends queues.
+    Queues(QueueNews),
+}
+
+/// What the gateway says about lent queues.
+pub enum QueueNews {
+    /// It takes queues.
+    Wanted,
+    /// It has returned one.
+    Returned {
+        /// Which.
+        queue: u16,
+        /// Whether it still executes requests of the queue, or has their results.
+        has_kept: bool,
+    },
+    /// What it has done with them since its last report.
+    Counts(Box<LoanCounters>),
 }
 
 impl LinkRing {
@@ -95,6 +114,7 @@ impl LinkRing {
         loop {
             let message = match self.frames.next_frame(link, scratch, reads)? {
                 Frame::Said(message) => message,
+                Frame::Counts(counts) => return Ok(Some(News::Queues(QueueNews::Counts(counts)))),
                 Frame::Nothing => return Ok(None),
                 Frame::Closed => return Ok(Some(News::Ended(LinkDown::Closed))),
             };
@@ -103,6 +123,13 @@ impl LinkRing {
                 Message::Resized { size } => return Ok(Some(News::Resized(size))),
                 Message::Renewed { epoch } => return Ok(Some(News::Renewed(epoch))),
                 Message::Lost => return Ok(Some(News::Ended(LinkDown::Lost))),
+                Message::QueuesWanted => return Ok(Some(News::Queues(QueueNews::Wanted))),
+                Message::QueueReturned { queue, kept } => {
+                    return Ok(Some(News::Queues(QueueNews::Returned {
+                        queue,
+                        has_kept: kept > 0,
+                    })));
+                }
                 other => return Err(not_ours(&other)),
             }
         }
@@ -173,9 +200,16 @@ impl Frames {
     ) -> Result<Frame, LinkDown> {
         loop {
             if let Some((head, rest)) = self.partial.split_first_chunk::<HEADER_BYTES>() {
-                let message = Header::decode(head)?.message;
-                self.partial = rest.to_vec();
-                return Ok(Frame::Said(message));
+                let Header { message, payload } = Header::decode(head)?;
+                if message != Message::Counts {
+                    self.partial = rest.to_vec();
+                    return Ok(Frame::Said(message));
+                }
+                if let Some((counts, rest)) = rest.split_at_checked(payload as usize) {
+                    let counts = Box::new(LoanCounters::decode(counts)?);
+                    self.partial = rest.to_vec();
+                    return Ok(Frame::Counts(counts));
+                }
             }
             let Some(socket) = link.socket().filter(|_| *reads < READS_PER_ITERATION) else {
                 return Ok(Frame::Nothing);

@@ -51,6 +51,7 @@ impl LentLink {
                 Frame::Said(Message::Leaving) => link.gateway_leaves(now),
                 Frame::Said(Message::Lost) => return Err(LinkDown::Lost),
                 Frame::Said(other) => return Err(not_ours(&other)),
+                Frame::Counts(_) => return Err(not_ours(&Message::Counts)),
                 Frame::Nothing => return Ok(()),
                 Frame::Closed => return Err(LinkDown::Closed),
             }

@@ -7,6 +7,7 @@
 use crate::backend::export_info::Export;
 use crate::backend::inflight::{Entry, Inflight, Outcome};
 use crate::backend::link::frames::{LinkRing, News};
+use crate::backend::link::not_ours;
 use crate::backend::link::{Link, LinkDown};
 use crate::frontend::connection_id::ConnectionId;
 use crate::frontend::nbd::memory_budget::{Budget, COMMON_BYTES, SHARE_BYTES};
@@ -14,6 +15,7 @@ use crate::frontend::nbd::transmission::{STATUS_BYTES_MAX, Ticket};
 use crate::frontend::stream::buffer_area::{Area, Buffer};
 use crate::frontend::stream::splice_pipes::PipedData;
 use crate::metrics::Metrics;
+use spline_link::Message;
 use spline_link::shared_memory::MemoryError;
 use spline_link::{Accepted, extents};
 use spline_types::{BlockOp, Completion, Extent, Fault, RequestId, Unavailable};
@@ -268,6 +270,7 @@ impl Volume {
         let mut reads = 0;
         while let Some(news) = ring.next_news(link, scratch, self.now, &mut reads)? {
             match news {
+                News::Queues(_) => return Err(not_ours(&Message::QueuesWanted)),
                 News::Resized(size) => self.resized(size),
                 News::Renewed(epoch) => {
                     self.receive(ring, answer)?;

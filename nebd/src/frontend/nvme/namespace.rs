@@ -10,6 +10,7 @@ use super::pages::Access;
 use super::queues::Queues;
 use crate::backend::inflight::{Inflight, Limits, Outcome};
 use crate::backend::link::frames::News;
+use crate::backend::link::not_ours;
 use crate::backend::link::{Link, LinkDown, Next};
 use crate::backend::{Backend, Transport};
 use crate::frontend::connection_id::ConnectionId;
@@ -297,6 +298,7 @@ impl Namespace {
         while let Some((ring, link)) = self.backend.as_mut().and_then(Backend::ring) {
             match ring.link().next_news(link, scratch, now, &mut reads)? {
                 None => break,
+                Some(News::Queues(_)) => return Err(not_ours(&Message::QueuesWanted)),
                 Some(News::Resized(size)) => self.size = size,
                 Some(News::Renewed(epoch)) => {
                     link.renewed(epoch);

@@ -3,10 +3,10 @@
 //!
 //! Called by `device`. Must not know: messages, running queues.
 
-use super::request::{RANGE_BYTES_MAX, SECTOR_BYTES};
-use super::virtqueue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT};
 use crate::backend::export_info::Export;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_virtqueue::queue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT};
+use spline_virtqueue::request::{RANGE_BYTES_MAX, SECTOR_BYTES};
 use std::mem::offset_of;
 use virtio_bindings::virtio_blk::{virtio_blk_config as Layout, *};
 use virtio_bindings::virtio_config::{VIRTIO_F_ANY_LAYOUT, VIRTIO_F_VERSION_1};

@@ -12,13 +12,13 @@ mod refusal;
 pub use refusal::Refusal;
 
 use super::config_space::{self, ConfigSpace};
-use super::inflight_record::{InflightRegion, QueueRecord};
 use super::mailbox::{Doorbell, Order};
-use super::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use super::message::{Body, Header, InflightLayout, QueueAddresses, QueueNumber, Reply, Request};
 use crate::backend::export_info::Export;
 use queue_settings::{Phase, QueueState};
 use spline_types::BlockSize;
+use spline_virtqueue::inflight_record::{InflightRegion, QueueRecord};
+use spline_virtqueue::memory::{DirtyLog, GuestMemory, REGIONS_MAX};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 

@@ -4,12 +4,12 @@
 //! Used by `control`, `device` and `worker`. Each order is answered by exactly one
 //! [`Report::Executed`].
 
-use super::memory::GuestMemory;
-use super::virtqueue::QueueError;
-use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
 use rustix::event::EventfdFlags;
 use spline_link::{Accepted, Hello};
 use spline_types::lock::Mutex;
+use spline_virtqueue::memory::GuestMemory;
+use spline_virtqueue::queue::QueueError;
+use spline_virtqueue::queue::{QueueStart, Rings};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

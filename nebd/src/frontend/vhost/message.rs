@@ -10,7 +10,7 @@ mod reply;
 
 pub use reply::{Body, Reply, config_changed};
 
-use super::memory::RegionLayout;
+use spline_virtqueue::memory::RegionLayout;
 use std::os::fd::OwnedFd;
 use thiserror::Error;
 

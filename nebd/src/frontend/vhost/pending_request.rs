@@ -3,10 +3,11 @@
 //! Used by the worker and by [`ring_transport`](super::ring_transport). Must not know: virtqueues,
 //! sockets. `complete_once`: an answer that fits no sent request ends the link.
 
-use super::memory::{GuestMemory, Segment};
 use crate::backend::inflight::{Entry, Inflight, Outcome};
 use crate::backend::link::LinkDown;
+use crate::backend::link::frames::QueueNews;
 use spline_types::{Completion, Fault, RequestId, Unavailable};
+use spline_virtqueue::memory::{GuestMemory, Segment};
 use std::sync::Arc;
 
 /// What the in-flight table keeps for a request.
@@ -47,6 +48,8 @@ pub(crate) enum Event {
     Resized(u64),
     /// Another gateway process has taken the link over. Withdrawn requests must be sent again.
     Renewed,
+    /// It concerns lent queues.
+    Queues(QueueNews),
 }
 
 /// Ends a request with the gateway's completion.

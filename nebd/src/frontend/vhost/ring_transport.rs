@@ -6,16 +6,17 @@
 //! any more. Must not know: virtqueues. `complete_once`: a completion that matches no sent request
 //! ends the link.
 
-use super::memory::{GuestMemory, Region, Segment};
 use super::pending_request::{Event, PendingRequest, end};
 use crate::backend::Transport;
 use crate::backend::inflight::Inflight;
-use crate::backend::link::frames::{LinkRing, News};
+use crate::backend::link::frames::{LinkRing, News, QueueNews};
 use crate::backend::link::{Link, LinkDown};
 use spline_link::fd_passing::FDS_MAX;
+use spline_link::queue_loan::{GuestRegion, QUEUE_FDS, QueueLoan};
 use spline_link::ring::{PIECES_MAX, Piece};
 use spline_link::{Header, Message};
 use spline_types::BlockOp;
+use spline_virtqueue::memory::{GuestMemory, Region, Segment};
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -28,11 +29,12 @@ struct SharedRegions {
     regions: Vec<(Weak<Region>, u32)>,
 }
 
-/// A frame that shares or withdraws a region.
+/// A frame that shares or withdraws a region, or recalls a queue.
 #[derive(Debug)]
 enum Notice {
     Region(u32, Arc<Region>),
     Gone(u32),
+    Recall(u16),
 }
 
 /// A ring, and the guest's memory that the gateway knows.
@@ -45,11 +47,14 @@ pub(crate) struct RingTransport {
     /// Frames for which the socket had no room.
     notices: Vec<Notice>,
     pieces: Vec<Piece>,
+    /// The gateway's present process takes queues.
+    wants_queues: bool,
 }
 
 impl Transport for RingTransport {
     fn new(link: LinkRing) -> Self {
-        Self { link, known: Vec::new(), next_number: 0, notices: Vec::new(), pieces: Vec::new() }
+        let (known, notices, pieces) = Default::default();
+        Self { link, known, next_number: 0, notices, pieces, wants_queues: false }
     }
 
     fn link(&mut self) -> &mut LinkRing {
@@ -81,13 +86,7 @@ impl RingTransport {
             if let PendingRequest::Guest(guest) = context
                 && matches!(request.op, BlockOp::Read | BlockOp::Write)
             {
-                let is_it = |known: &SharedRegions| {
-                    std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(&guest.memory))
-                };
-                let known = match self.known.iter().rposition(is_it) {
-                    Some(known) => known,
-                    None => self.learn(&guest.memory),
-                };
+                let known = self.index_of(&guest.memory);
                 gather(&mut self.pieces, &guest.data, &self.known[known].regions);
             }
             if !self.link.ring.has_room(self.pieces.len())? || !self.tell(link)? {
@@ -99,6 +98,49 @@ impl RingTransport {
 
         self.link.ring.publish();
         Ok(())
+    }
+
+    /// Whether the gateway takes queues now.
+    pub(crate) fn takes_queues(&self, link: &Link) -> bool {
+        self.wants_queues && link.window().is_some()
+    }
+
+    /// The regions of a memory, as a loan names them.
+    pub(crate) fn regions_of(&mut self, memory: &Arc<GuestMemory>) -> Vec<GuestRegion> {
+        let known = self.index_of(memory);
+        let numbers = self.known[known].regions.iter().map(|(_, number)| *number);
+        let region = |(number, region): (_, &Arc<Region>)| GuestRegion {
+            number,
+            guest_address: region.guest_address(),
+        };
+        numbers.zip(memory.regions()).map(region).collect()
+    }
+
+    /// Lends a queue. Returns false if the socket has no room.
+    ///
+    /// # Errors
+    /// The link ended, and the gateway has not got the queue.
+    pub(crate) fn lend(
+        &mut self,
+        link: &Link,
+        loan: &QueueLoan,
+        fds: [BorrowedFd<'_>; QUEUE_FDS],
+    ) -> Result<bool, LinkDown> {
+        let payload = loan.encode();
+        let header = Header { message: Message::LendQueue, payload: payload.len() as u32 };
+        Ok(self.tell(link)?
+            && self.link.frames.tell(link, &[&header.encode()[..], &payload].concat(), &fds)?)
+    }
+
+    /// Asks for a lent queue with the next [`flush`](Self::flush).
+    pub(crate) fn recall(&mut self, queue: u16) {
+        self.notices.push(Notice::Recall(queue));
+    }
+
+    fn index_of(&mut self, memory: &Arc<GuestMemory>) -> usize {
+        let is_it =
+            |known: &SharedRegions| std::ptr::eq(known.memory.as_ptr(), Arc::as_ptr(memory));
+        self.known.iter().rposition(is_it).unwrap_or_else(|| self.learn(memory))
     }
 
     /// Assigns numbers to the regions of a memory. A region that is also in another known memory
@@ -197,7 +239,12 @@ impl RingTransport {
                 News::Renewed(epoch) => {
                     self.receive(table, &mut on)?;
                     link.renewed(epoch);
+                    self.wants_queues = false;
                     on(Event::Renewed);
+                }
+                News::Queues(news) => {
+                    self.wants_queues |= matches!(news, QueueNews::Wanted);
+                    on(Event::Queues(news));
                 }
                 News::Ended(why) => {
                     self.receive(table, &mut on)?;
@@ -217,13 +264,14 @@ impl Notice {
                 Message::Region { number: *number, offset: layout.offset, length: layout.length }
             }
             Self::Gone(number) => Message::RegionGone { number: *number },
+            Self::Recall(queue) => Message::RecallQueue { queue: *queue },
         })
     }
 
     fn file(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Self::Region(_, region) => Some(region.file()),
-            Self::Gone(_) => None,
+            Self::Gone(_) | Self::Recall(_) => None,
         }
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! Called by `control` once the gateway has named the volume's identity. Must not know: requests.
 
-use crate::config::SERIAL_BYTES;
 use spline_link::Identity;
 use spline_types::VolumeName;
+use spline_virtqueue::request::SERIAL_BYTES;
 use std::hash::Hasher;
 
 /// The volume's name, if it fits. A longer name is not cut, because volumes whose names begin alike

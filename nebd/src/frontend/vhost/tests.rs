@@ -1,6 +1,4 @@
-//! Test doubles for the tests of this folder's modules: a guest's driver, a gateway, and what a
-//! front-end sends.
+//! Test doubles for the tests of this folder's modules: a gateway, and what a front-end sends.
 
-pub(crate) mod driver;
 pub(crate) mod front_end;
 pub(crate) mod gateway;

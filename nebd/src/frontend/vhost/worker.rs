@@ -8,7 +8,8 @@
 //! Its parts: `orders` executes control's orders. `requests` turns chains into requests and answers
 //! them, for each [`served_queue`]. `link` sends requests to the gateway; `lent_file` executes them
 //! instead if the gateway has lent the volume's file. [`polling`] decides how long the worker polls
-//! the queues before it sleeps. `last_flush` flushes before a queue stops or pauses.
+//! the queues before it sleeps. `last_flush` flushes before a queue stops or pauses. `lent_queues`
+//! lets the gateway serve a queue itself, as [`loan_policy`] decides.
 //!
 //! `complete_once`: a chain leaves the in-flight table when it is answered, and only then is it
 //! marked as used. `no_late_duplicate`: when a front-end disconnects, its requests are waited for.
@@ -18,7 +19,9 @@
 
 mod last_flush;
 mod lent_file;
+mod lent_queues;
 mod link;
+mod loan_policy;
 mod orders;
 mod polling;
 mod requests;
@@ -32,20 +35,22 @@ use crate::backend::link::Link;
 use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK};
 use crate::frontend::vhost::mailbox::{Done, Doorbell, Mailbox, Order, Report};
-use crate::frontend::vhost::memory::{GuestMemory, Segment};
 use crate::frontend::vhost::pending_request::PendingRequest;
 use crate::frontend::vhost::ring_transport::RingTransport;
-use crate::frontend::vhost::virtqueue::{Chain, QueueError};
 use crate::metrics::Metrics;
 use crate::sys::allocator;
 use crate::sys::poller::Poller;
 use anyhow::{Context, anyhow};
+use lent_queues::LoanReport;
+pub(crate) use loan_policy::Pace;
 use polling::Polling;
 use rustix::event::epoll::EventFlags;
 use served_queue::{LastFlush, ServedQueue};
 use spline_link::Hello;
 use spline_types::{Fault, Unavailable};
-use std::collections::BTreeMap;
+use spline_virtqueue::memory::{GuestMemory, Segment};
+use spline_virtqueue::queue::{Chain, QueueError};
+use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -85,12 +90,20 @@ pub(crate) struct Setup {
     pub takeover: Option<Arc<Takeover>>,
     /// Changes of all workers that no flush covers.
     pub unflushed: Arc<Unflushed>,
+    /// How eagerly queues are lent.
+    pub pace: Pace,
     /// Counters.
     pub metrics: Metrics,
     /// What control wants.
     pub orders: Arc<Mailbox<Order>>,
     /// Reports to control.
     pub reports: Arc<Mailbox<Report>>,
+}
+
+impl Setup {
+    fn link(&self, hello: Hello, now: Instant) -> Link {
+        Link::new(self.gateway.clone(), hello, now).sharing(self.takeover.clone()).lending_queues()
+    }
 }
 
 /// Everything that the thread owns.
@@ -102,6 +115,11 @@ pub(crate) struct Worker {
     queues: BTreeMap<u16, ServedQueue>,
     /// Queues that could not be started, each with the index at which it would have continued.
     not_started: BTreeMap<u16, u16>,
+    /// Orders that wait for lent queues.
+    deferred: VecDeque<Order>,
+    loan_report: LoanReport,
+    /// The gateway may still execute requests of an abandoned queue that it has had.
+    must_reconnect: bool,
     chain: Chain,
     spare: Vec<Vec<Segment>>,
     /// Requests that ended in this iteration. Empty between iterations; kept for its memory.
@@ -141,9 +159,7 @@ impl Worker {
         poller.add(setup.orders.doorbell(), ORDERS, EventFlags::IN)?;
         let volume = setup.metrics.volume().to_owned();
         let now = Instant::now();
-        let link = open.map(|hello| {
-            Link::new(setup.gateway.clone(), hello, now).sharing(setup.takeover.clone())
-        });
+        let link = open.map(|hello| setup.link(hello, now));
         let backend =
             Backend::new(link, volume, ring, &poller, now).context("prepare for a lent file")?;
 
@@ -154,6 +170,9 @@ impl Worker {
             backend,
             queues: BTreeMap::new(),
             not_started: BTreeMap::new(),
+            deferred: VecDeque::new(),
+            loan_report: LoanReport { at: now, inflight: 0 },
+            must_reconnect: false,
             chain: Chain::default(),
             spare: Vec::new(),
             answers: Vec::new(),
@@ -216,7 +235,8 @@ impl Worker {
     /// Tells control whether the guest waits for the gateway.
     fn tell_state(&mut self) {
         let waited = self.backend.waits();
-        let waits = self.backend.update_waits(self.now, self.table.oldest());
+        let oldest = self.table.oldest().into_iter().chain(self.silent_since()).min();
+        let waits = self.backend.update_waits(self.now, oldest);
         if waits != waited {
             self.setup.reports.put(Report::Waits { worker: self.setup.number, waits });
         }
@@ -251,7 +271,7 @@ impl Worker {
         };
         let look = self.queues.values().any(look);
         let look = look.then(|| self.now + LOOK_EVERY);
-        [self.backend.deadline(|| self.table.oldest()), look]
+        [self.backend.deadline(|| self.table.oldest()), look, self.loans_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -292,11 +312,14 @@ impl Worker {
     fn settle(&mut self) -> anyhow::Result<bool> {
         for _ in 0..ROUNDS_PER_ITERATION {
             self.take_answers()?;
+            self.execute_deferred();
             let room = self.fetch_all();
             self.begin_last_flushes();
             self.flush()?;
             self.queues.values_mut().for_each(ServedQueue::publish);
-            let more = (room && (self.look() || self.listen_all())) | self.has_answers();
+            // A link that has just ended has returned the queues.
+            let more = self.lend_queues()? || (!self.deferred.is_empty() && !self.has_lent());
+            let more = (room && (self.look() || self.listen_all())) | self.has_answers() | more;
             if !more && self.backend.sleep() {
                 self.finish();
                 return Ok(false);
@@ -317,7 +340,8 @@ impl Worker {
     /// Reports queues that have stopped or paused, and the end of an abandoned connection's
     /// requests.
     fn finish(&mut self) {
-        self.setup.metrics.inflight.set(self.table.len() as i64);
+        let lent = if self.has_lent() { self.loan_report.inflight } else { 0 };
+        self.setup.metrics.inflight.set(self.table.len() as i64 + i64::from(lent));
         self.setup.metrics.link_wakeups.inc_by(self.backend.new_doorbells());
 
         let flushed = self.queues.iter().filter(|(_, served)| served.last_flush == LastFlush::Over);

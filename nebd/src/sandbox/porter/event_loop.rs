@@ -7,11 +7,12 @@
 use super::files::Files;
 use super::grant::{Grant, GrantViolation, Used};
 use super::{Answer, DONE, FAILED, LINK, PUBLISH, REMOVE};
-use crate::config::{EXPORTS_MAX, QUEUES_MAX};
+use crate::config::EXPORTS_MAX;
 use crate::sys::socket::{self, retry};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use spline_link::{Hello, Welcome, fd_passing, owner_pid};
+use spline_virtqueue::QUEUES_MAX;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;

@@ -119,6 +119,11 @@ impl NebdRing {
         self.doorbells
     }
 
+    /// [`NebdEnd::offer_queues`].
+    pub fn offer_queues(&self) {
+        self.end.offer_queues();
+    }
+
     /// [`NebdEnd::has_room`].
     ///
     /// # Errors
@@ -229,6 +234,11 @@ impl GatewayRing {
         })
     }
 
+    /// [`GatewayEnd::offers_queues`].
+    pub fn offers_queues(&self) -> bool {
+        self.end.offers_queues()
+    }
+
     /// [`GatewayEnd::position`].
     pub fn position(&self) -> Position {
         self.end.position()
@@ -285,7 +295,10 @@ impl GatewayRing {
 }
 
 /// Refuses a descriptor that is not an eventfd, because watching it could have other effects.
-fn check_eventfd(doorbell: &OwnedFd) -> io::Result<()> {
+///
+/// # Errors
+/// `InvalidInput`, or those of readlink.
+pub fn check_eventfd(doorbell: &OwnedFd) -> io::Result<()> {
     let link = rustix::fs::readlink(format!("/proc/self/fd/{}", doorbell.as_raw_fd()), Vec::new())?;
     if link.as_bytes() == b"anon_inode:[eventfd]" {
         Ok(())

@@ -1,9 +1,10 @@
 //! One connection of a caller, and the calls that wait on it. It ends if the peer falls silent.
 
+use super::reply_list::Replier;
 use super::{CALLS_MAX, CallError};
 use crate::connection::{FrameReceiver, FrameSender};
 use crate::error::WireError;
-use crate::frame::{Frame, Kind};
+use crate::frame::{Frame, FrameRef, Kind, Received};
 use bytes::Bytes;
 use fnv::FnvHashMap;
 use spline_types::Level;
@@ -21,7 +22,24 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// look: 40 Mbit/s.
 const BYTES_PER_LOOK: usize = 512 << 10;
 
-type Reply = Result<Frame, CallError>;
+pub(super) type Reply = Result<Received, CallError>;
+
+/// Where a reply goes.
+#[derive(Debug)]
+enum Waiter {
+    Caller(oneshot::Sender<Reply>),
+    List(Replier),
+}
+
+impl Waiter {
+    fn tell(self, reply: Reply) {
+        match self {
+            // The caller may be gone.
+            Self::Caller(caller) => drop(caller.send(reply)),
+            Self::List(replier) => replier.tell(reply),
+        }
+    }
+}
 
 /// One connection. Dropping it ends the reader task.
 #[derive(Debug)]
@@ -43,7 +61,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Pending {
     /// Where the reply goes, and the bytes of the request.
-    calls: FnvHashMap<u64, (oneshot::Sender<Reply>, usize)>,
+    calls: FnvHashMap<u64, (Waiter, usize)>,
     last_request: u64,
     /// Whether the reader looks for silence. It does not while the connection is idle.
     is_watched: bool,
@@ -84,7 +102,9 @@ impl Link {
 
     /// Gives the frame a number, sends it and waits for the reply.
     pub(super) async fn call(&self, frame: Frame, deadline: Instant) -> Reply {
-        let (mut call, reply) = self.register(frame.payload_bytes())?;
+        let (caller, reply) = oneshot::channel();
+        let request = self.register(Waiter::Caller(caller), frame.payload_bytes())?;
+        let mut call = Call { link: self, request, answered: false };
         match timeout_at(deadline, self.sender.send(Frame { request: call.request, ..frame })).await
         {
             Ok(Ok(())) => {}
@@ -97,8 +117,20 @@ impl Link {
         answer.unwrap_or_else(|_| Err(CallError::Lost("reader ended".into())))
     }
 
-    fn register(&self, bytes: usize) -> Result<(Call<'_>, oneshot::Receiver<Reply>), CallError> {
-        let (reply, receiver) = oneshot::channel();
+    /// Sends a request without a payload, if that needs no waiting. Returns its number.
+    pub(super) fn post(&self, kind: Kind, meta: &[u8], replier: Replier) -> Option<u64> {
+        let request = self.register(Waiter::List(replier), 0).ok()?;
+        let frame = FrameRef { kind, request, meta, payload: &[], payload_crc: None };
+        let sent = self.sender.try_send_copy(frame).inspect_err(|_| self.forget(request));
+        sent.ok().map(|()| request)
+    }
+
+    /// Drops the reply to a request. Numbers never repeat, so no other call can get that reply.
+    pub(super) fn forget(&self, request: u64) {
+        self.shared.pending().calls.remove(&request);
+    }
+
+    fn register(&self, waiter: Waiter, bytes: usize) -> Result<u64, CallError> {
         let mut pending = self.shared.pending();
         if let Some(why) = &pending.ended {
             return Err(CallError::NotSent(why.clone()));
@@ -109,11 +141,11 @@ impl Link {
 
         pending.last_request += 1;
         let request = pending.last_request;
-        pending.calls.insert(request, (reply, bytes));
+        pending.calls.insert(request, (waiter, bytes));
         if !std::mem::replace(&mut pending.is_watched, true) {
             self.shared.called.notify_one();
         }
-        Ok((Call { shared: &self.shared, request, answered: false }, receiver))
+        Ok(request)
     }
 }
 
@@ -125,7 +157,7 @@ impl Drop for Link {
 
 /// An unanswered call. Dropping it removes it from the pending calls.
 struct Call<'a> {
-    shared: &'a Shared,
+    link: &'a Link,
     request: u64,
     answered: bool,
 }
@@ -133,7 +165,7 @@ struct Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if !self.answered {
-            self.shared.pending().calls.remove(&self.request);
+            self.link.forget(self.request);
         }
     }
 }
@@ -146,9 +178,8 @@ impl Shared {
 
     fn answer(&self, request: u64, reply: Reply) {
         let call = self.pending().calls.remove(&request);
-        if let Some((caller, _)) = call {
-            // The caller may be gone.
-            let _ = caller.send(reply);
+        if let Some((waiter, _)) = call {
+            waiter.tell(reply);
         }
     }
 
@@ -160,9 +191,8 @@ impl Shared {
             pending.ended = Some(why.clone());
             std::mem::take(&mut pending.calls)
         };
-        for (caller, _) in calls.into_values() {
-            // The caller may be gone.
-            let _ = caller.send(Err(CallError::Lost(why.clone())));
+        for (waiter, _) in calls.into_values() {
+            waiter.tell(Err(CallError::Lost(why.clone())));
         }
     }
 }
@@ -180,7 +210,7 @@ async fn read_replies(
     let why = loop {
         tokio::select! {
             biased;
-            next = receiver.next() => {
+            next = receiver.next_received() => {
                 match next {
                     Ok(Some(frame)) => shared.answer(frame.request, Ok(frame)),
                     Ok(None) => break "peer closed the connection".to_owned(),

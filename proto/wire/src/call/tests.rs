@@ -30,6 +30,7 @@ async fn ask(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {
     caller
         .call(Kind::ChunkRequest, |_| Bytes::from_static(text.as_bytes()), Vec::new(), later())
         .await
+        .map(Frame::from)
 }
 
 async fn ask_until_sent(caller: &Caller, text: &'static str) -> Result<Frame, CallError> {

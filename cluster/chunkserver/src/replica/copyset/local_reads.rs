@@ -10,10 +10,8 @@ use crate::replica::grants::{GRANT_WAIT, Grants};
 use crate::state_machine::command::Command;
 use spline_process::clock::Moment;
 use spline_raft::{Leadership, ReadLease};
-use spline_types::{
-    ChunkCommand, ChunkOp, ChunkserverId, Epoch, Fault, Level, Unavailable, VolumeId,
-};
-use spline_wire::chunk_messages::EndedSessions;
+use spline_types::{ChunkCommand, ChunkOp, Epoch, Fault, Level, Unavailable, VolumeId};
+use spline_wire::chunk_messages::{EndedSessions, ReadMode};
 use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 
@@ -44,14 +42,15 @@ impl Succession {
 }
 
 impl Copyset {
-    /// Returns the applied index, if the sender of a read may go on with the replica on `server`.
-    /// A snapshot never changes, so its readers are not waited for.
+    /// Returns the applied index, if the sender of a read has asked to go on with a follower, and
+    /// may. A snapshot never changes, so its readers are not waited for.
     pub(super) fn grant(
         &self,
         command: &ChunkCommand,
-        server: ChunkserverId,
+        mode: ReadMode,
         lease: &ReadLease,
     ) -> Option<u64> {
+        let (ChunkOp::Read, ReadMode::AskGrant(server)) = (command.op, mode) else { return None };
         if self.shared.level() < Level::SALVAGE || !self.group.has_voter_on(host_of(server)) {
             return None;
         }
@@ -99,20 +98,7 @@ impl Copyset {
         command: &ChunkCommand,
         needed: u64,
     ) -> Result<Outcome, Fault> {
-        let installs = self.shared.installs.load(Ordering::Acquire);
-        let is_ready = installs.is_multiple_of(2)
-            && self.group.applied() >= Some(needed)
-            && self.group.has_voter_on(self.group.node().host())
-            && self.is_replayed()
-            && !self.server.host.is_last_choice()
-            && (!command.view.snapshot || self.is_sealed(command))
-            // A leader shows an epoch before its batch counts as applied, so `needed` may lie
-            // before the last changes of older sessions.
-            && (command.view.snapshot || self.known_epoch(command) >= command.fence.epoch);
-        if !is_ready || !self.still_serves(command, installs) {
-            return Err(ASK_THE_LEADER);
-        }
-
+        let installs = self.begin_as_follower(command, needed).ok_or(ASK_THE_LEADER)?;
         let answer = reads::answer(&self.shared.store, command).await;
         // A replica that was removed meanwhile has read as zeros.
         if !self.still_serves(command, installs) {
@@ -123,7 +109,22 @@ impl Copyset {
         Ok(outcome)
     }
 
-    fn still_serves(&self, command: &ChunkCommand, installs: u64) -> bool {
+    /// Returns the count of installs for [`Copyset::still_serves`], if such a read may begin.
+    pub(super) fn begin_as_follower(&self, command: &ChunkCommand, needed: u64) -> Option<u64> {
+        let installs = self.shared.installs.load(Ordering::Acquire);
+        let is_ready = installs.is_multiple_of(2)
+            && self.group.applied() >= Some(needed)
+            && self.group.has_voter_on(self.group.node().host())
+            && self.is_replayed()
+            && !self.server.host.is_last_choice()
+            && (!command.view.snapshot || self.is_sealed(command))
+            // A leader shows an epoch before its batch counts as applied, so `needed` may lie
+            // before the last changes of older sessions.
+            && (command.view.snapshot || self.known_epoch(command) >= command.fence.epoch);
+        (is_ready && self.still_serves(command, installs)).then_some(installs)
+    }
+
+    pub(super) fn still_serves(&self, command: &ChunkCommand, installs: u64) -> bool {
         !self.shared.stop.is_cancelled()
             && self.group.applied().is_some()
             && self.shared.installs.load(Ordering::Acquire) == installs

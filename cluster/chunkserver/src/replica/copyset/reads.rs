@@ -5,6 +5,7 @@
 use super::Outcome;
 use crate::store::chunk_store::ChunkView;
 use crate::store::{ChunkStore, StoreError};
+use bytes::Bytes;
 use spline_types::{ChunkCommand, ChunkOp, CloneBitmap, Extent, Fault, Invalid};
 use spline_wire::chunk_messages::encode_extents;
 use spline_wire::clone_payloads::encode_bitmap;
@@ -31,24 +32,44 @@ pub async fn answer(
     Err(StoreError::Busy)
 }
 
+/// What the clone bitmap of a chunk means for a command.
+pub(super) enum Cover {
+    /// The chunk's data is asked for. For a layered view it follows the encoded clone bitmap.
+    Data { bitmap: Option<Bytes> },
+    /// The encoded clone bitmap is the whole answer.
+    OnlyBitmap(Bytes),
+    /// The range needs a layer, and the sender knows of none.
+    Gaps,
+}
+
+/// Must be asked before the data is read, because a change adds to the clone bitmap after the data.
+pub(super) fn cover(viewed: &ChunkView, command: &ChunkCommand) -> Cover {
+    let ChunkCommand { op, range, view, .. } = *command;
+    let map = viewed.found().map(|(_, map)| map);
+
+    let bitmap = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
+    if op == ChunkOp::Bitmap || (view.layered && !bitmap.has_any(range)) {
+        return Cover::OnlyBitmap(encode_bitmap(bitmap));
+    }
+    let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
+    if has_gaps {
+        return Cover::Gaps;
+    }
+    Cover::Data { bitmap: view.layered.then(|| encode_bitmap(bitmap)) }
+}
+
 async fn answer_from(
     store: &ChunkStore,
     viewed: &ChunkView,
     command: &ChunkCommand,
 ) -> Result<Result<Outcome, Fault>, StoreError> {
     let ChunkCommand { op, range, view, .. } = *command;
-    let (chunk, map) = viewed.found().unzip();
-
-    // The clone bitmap is taken before the data, because a change adds it after the data.
-    let bitmap = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
-    if op == ChunkOp::Bitmap || (view.layered && !bitmap.has_any(range)) {
-        return Ok(Ok(Outcome::WithBitmap(encode_bitmap(bitmap), Vec::new())));
-    }
-    let bitmap = view.layered.then(|| encode_bitmap(bitmap));
-    let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
-    if has_gaps {
-        return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
-    }
+    let chunk = viewed.found().map(|(chunk, _)| chunk);
+    let bitmap = match cover(viewed, command) {
+        Cover::Data { bitmap } => bitmap,
+        Cover::OnlyBitmap(bitmap) => return Ok(Ok(Outcome::WithBitmap(bitmap, Vec::new()))),
+        Cover::Gaps => return Ok(Err(Fault::Invalid(Invalid::Uncovered))),
+    };
 
     if op == ChunkOp::Status {
         let hole = Extent { length: range.length().into(), hole: true, zero: true };

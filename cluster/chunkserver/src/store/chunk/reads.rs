@@ -7,6 +7,8 @@
 //! other replicas, rates.
 
 use super::{BLOCK, Chunk, blocks_of};
+use crate::blocking::blocking;
+use crate::decline::Decline;
 use crate::store::StoreError;
 use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
@@ -17,6 +19,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
 use smallvec::{SmallVec, smallvec};
+use spline_disk::FileRange;
 use spline_types::ChunkRange;
 use std::num::NonZero;
 use std::ops::Range;
@@ -47,7 +50,76 @@ struct BlockRun {
 /// Most reads are one run.
 type BlockRuns = SmallVec<[BlockRun; 1]>;
 
+/// See [`Chunk::hashes`].
+fn hash_of(runs: &BlockRuns) -> Option<NonZero<u64>> {
+    let mut hash = Context::new(&SHA256);
+    let blocks = runs.iter().flat_map(|run| (run.first..).zip(run.data.chunks_exact(BLOCK)));
+    for (block, bytes) in blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK) {
+        hash.update(&block.to_le_bytes());
+        hash.update(bytes);
+    }
+
+    let is_sound = runs.iter().all(|run| run.is_sound);
+    NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound)
+}
+
+/// What is noted before a range is read with one request, to judge the data afterwards.
+pub struct RunRead {
+    range: ChunkRange,
+    sums: Sums,
+    releases: u64,
+}
+
+/// The bytes of a range, within the blocks that were read for it.
+pub struct Verified {
+    /// Where they lie.
+    pub bytes: Range<usize>,
+    /// Their crc32c, if the check has computed it.
+    pub crc: Option<u32>,
+}
+
 impl Chunk {
+    /// Prepares a read without a future: returns what to read from the disk, for
+    /// [`Chunk::verify_run`]. `is_hot` data is what [`Chunk::read_cached`] is for.
+    ///
+    /// # Errors
+    /// Why that one request is not enough.
+    pub fn begin_run(
+        &self,
+        range: ChunkRange,
+        is_hot: bool,
+    ) -> Result<(FileRange, RunRead), Decline> {
+        let blocks = blocks_of(range);
+        let (runs, releases) = {
+            let state = self.shared();
+            (state.map.runs(blocks.clone()), self.releases.load(Ordering::SeqCst))
+        };
+        let [Run { start: Start::At(slot, skip), .. }] = runs[..] else {
+            return Err(Decline::Scattered);
+        };
+
+        let (place, sums) = self.io.locate(Address::new(slot, skip), blocks.len())?;
+        // Asked last, because it notes the read, and the general path asks again.
+        if is_hot && self.is_worth_caching(&blocks) {
+            return Err(Decline::Cached);
+        }
+        Ok((place, RunRead { range, sums, releases }))
+    }
+
+    /// Judges what the disk has returned. `None` if the range must be read again.
+    pub fn verify_run(&self, read: &RunRead, data: &[u8]) -> Option<Verified> {
+        let RunRead { range, sums, releases } = read;
+        let first = blocks_of(*range).start;
+        self.is_intact(first, data, sums, *releases).then(|| {
+            let (start, length) = (range.offset() as usize % BLOCK, range.length() as usize);
+            let crc = match sums[..] {
+                [sum] if length == BLOCK => checksum::crc_of_block(self.id, first, sum),
+                _ => None,
+            };
+            Verified { bytes: start..start + length, crc }
+        })
+    }
+
     /// Reads a range, in pieces that follow one another. Blocks that are not there read as zeros.
     ///
     /// # Errors
@@ -63,9 +135,7 @@ impl Chunk {
     /// As [`Chunk::read`].
     pub async fn read_cached(&self, range: ChunkRange) -> Result<Vec<Bytes>, StoreError> {
         let blocks = blocks_of(range);
-        if parts_of(&blocks).len() == 1
-            && self.address(blocks.start).is_some_and(|at| self.io.admits(at))
-        {
+        if self.is_worth_caching(&blocks) {
             let mut tries = 0;
             let judge = || {
                 tries += 1;
@@ -120,19 +190,8 @@ impl Chunk {
         let mut hashes = Vec::new();
         for part in parts.iter() {
             let all = self.load(part as u32 * PART_BLOCKS..(part as u32 + 1) * PART_BLOCKS).await?;
-
-            let mut hash = Context::new(&SHA256);
-            let blocks =
-                all.iter().flat_map(|loaded| (loaded.first..).zip(loaded.data.chunks_exact(BLOCK)));
-            for (block, bytes) in blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK) {
-                hash.update(&block.to_le_bytes());
-                hash.update(bytes);
-            }
-            let is_sound = all.iter().all(|loaded| loaded.is_sound);
-            hashes.push((
-                part,
-                NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound),
-            ));
+            // Without SHA instructions, a part would stop the IO thread for milliseconds.
+            hashes.push((part, blocking(move || Ok(hash_of(&all))).await?));
         }
         Ok(hashes)
     }
@@ -165,8 +224,7 @@ impl Chunk {
     ) -> Result<BlockRuns, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
-            && self.matches(blocks.start, &data, &sums)
-            && self.releases.load(Ordering::SeqCst) == releases
+            && self.is_intact(blocks.start, &data, &sums, releases)
         {
             return Ok(smallvec![BlockRun { first: blocks.start, data, sums, is_sound: true }]);
         }
@@ -215,6 +273,17 @@ impl Chunk {
             loaded
         };
         Ok(try_join_all(parts_of(blocks).map(load)).await?.into_iter().flatten().collect())
+    }
+
+    /// Whether blocks that were read match their checksums, and no slot was given up meanwhile.
+    fn is_intact(&self, first: u32, data: &[u8], sums: &[u32], releases: u64) -> bool {
+        self.matches(first, data, sums) && self.releases.load(Ordering::SeqCst) == releases
+    }
+
+    /// Notes a read of hot data.
+    fn is_worth_caching(&self, blocks: &Range<u32>) -> bool {
+        parts_of(blocks).len() == 1
+            && self.address(blocks.start).is_some_and(|at| self.io.admits(at))
     }
 
     fn uncache(&self, blocks: &Range<u32>) {

@@ -96,6 +96,11 @@ impl CachedBitmap {
         self.0.lock().bitmap.has_any(range)
     }
 
+    /// Whether that holds for all its blocks.
+    pub(super) fn has_all(&self, range: ChunkRange) -> bool {
+        self.0.lock().bitmap.gaps(range).next().is_none()
+    }
+
     pub(super) fn learn(&self, bitmap: &CloneBitmap, asked: Instant) {
         let mut entry = self.0.lock();
         entry.bitmap.0.iter_mut().zip(&bitmap.0).for_each(|(known, word)| *known |= word);

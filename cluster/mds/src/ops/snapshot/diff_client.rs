@@ -57,7 +57,7 @@ impl DiffClient {
         })?;
 
         Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
-        decode_diff(&frame.into_payload()).map_err(|_| Fault::Internal)
+        decode_diff(&frame.payload).map_err(|_| Fault::Internal)
     }
 
     async fn caller(&self, cluster: &str, server: &PeerAddress) -> Option<Caller> {

@@ -5,11 +5,11 @@ use crate::frontend::vhost::tests::front_end::{
     PATIENCE, doorbell, encode, file, is_readable, send,
 };
 use crate::frontend::vhost::tests::gateway::Gateway;
-use crate::frontend::vhost::virtqueue::QueueStart;
 use crate::metrics::Families;
 use prometheus_client::registry::Registry;
 use spline_link::{Identity, LinkVersion, Mode, VolumeTraits};
 use spline_types::{BlockSize, Epoch, Geometry, OnUnavailable};
+use spline_virtqueue::queue::QueueStart;
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;

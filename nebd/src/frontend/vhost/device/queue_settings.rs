@@ -4,12 +4,12 @@
 
 use super::Refusal;
 use crate::frontend::vhost::config_space;
-use crate::frontend::vhost::inflight_record::QueueRecord;
 use crate::frontend::vhost::mailbox::{Doorbell, Order};
-use crate::frontend::vhost::memory::GuestMemory;
 use crate::frontend::vhost::message::QueueAddresses;
-use crate::frontend::vhost::virtqueue::find_rings;
-use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
+use spline_virtqueue::inflight_record::QueueRecord;
+use spline_virtqueue::memory::GuestMemory;
+use spline_virtqueue::queue::find_rings;
+use spline_virtqueue::queue::{QueueStart, Rings};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Why the device refuses a message.
 
-use crate::frontend::vhost::inflight_record::InflightError;
-use crate::frontend::vhost::memory::{MapError, MemoryError, OutsideMemory};
+use spline_virtqueue::inflight_record::InflightError;
+use spline_virtqueue::memory::{MapError, MemoryError, OutsideMemory};
 use thiserror::Error;
 
 /// Why the device refused a message, which then changed nothing.

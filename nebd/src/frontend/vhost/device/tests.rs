@@ -1,9 +1,9 @@
 use super::*;
-use crate::frontend::vhost::memory::RegionLayout;
 use crate::frontend::vhost::message::decode;
 use crate::frontend::vhost::tests::front_end::{doorbell, encode, file};
-use crate::frontend::vhost::virtqueue::QueueStart;
 use proptest::prelude::*;
+use spline_virtqueue::memory::RegionLayout;
+use spline_virtqueue::queue::QueueStart;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 

@@ -198,6 +198,29 @@ impl GatewayLink {
         ring.regions.keys().copied().collect()
     }
 
+    /// Whether the ring has no request. Takes one if it has.
+    pub(crate) fn is_idle(&mut self) -> bool {
+        self.ring.as_mut().expect("a ring").ring.pop(&mut Vec::new()).expect("valid").is_none()
+    }
+
+    /// Waits for the next frame about a queue. A loan comes with the descriptors of the record, the
+    /// kick and the call.
+    pub(crate) fn queue_frame(&mut self) -> (Message, Vec<u8>, Vec<OwnedFd>) {
+        let ring = self.ring.as_mut().expect("a ring");
+        loop {
+            ring.hear(&self.socket);
+            let header = ring.frames.first_chunk().map(|it| Header::decode(it).expect("valid"));
+            if let Some(Header { message, payload }) = header
+                && let end = HEADER_BYTES + payload as usize
+                && end <= ring.frames.len()
+            {
+                let payload = ring.frames.drain(..end).skip(HEADER_BYTES).collect();
+                return (message, payload, std::mem::take(&mut ring.fds));
+            }
+            await_readable(self.socket.as_fd());
+        }
+    }
+
     fn message(&mut self) -> Message {
         let mut head = [0; HEADER_BYTES];
         self.socket.read_exact(&mut head).expect("a frame comes");

@@ -6,6 +6,7 @@
 use super::Worker;
 use crate::backend::Transport;
 use crate::backend::inflight::Entry;
+use crate::backend::link::frames::QueueNews;
 use crate::backend::link::{Link, LinkDown, Next};
 use crate::frontend::vhost::mailbox::Report;
 use crate::frontend::vhost::pending_request::{Event, PendingRequest};
@@ -20,6 +21,7 @@ struct Events {
     ended: Vec<(Entry<PendingRequest>, Result<(), Fault>)>,
     resized: Option<u64>,
     renewed: bool,
+    of_queues: Vec<QueueNews>,
 }
 
 impl Events {
@@ -28,6 +30,7 @@ impl Events {
             Event::Ended(entry, result) => self.ended.push((entry, result)),
             Event::Resized(size) => self.resized = Some(size),
             Event::Renewed => self.renewed = true,
+            Event::Queues(news) => self.of_queues.push(news),
         }
     }
 }
@@ -93,6 +96,7 @@ impl Worker {
             self.answer(entry, result);
         }
         self.answers = events.ended;
+        events.of_queues.into_iter().for_each(|news| self.hear_of_queues(news));
         if events.renewed {
             let replays = self.table.renew();
             self.setup.metrics.replays.inc_by(replays as u64);
@@ -102,6 +106,7 @@ impl Worker {
 
     pub(super) fn link_failed(&mut self, why: &LinkDown) -> anyhow::Result<()> {
         if self.backend.is_up() {
+            self.end_loans(why)?;
             self.setup.metrics.link_up.set(0);
             if !self.backend.lent.is_there() {
                 self.setup.metrics.replays.inc_by(self.table.link_lost() as u64);
@@ -142,6 +147,9 @@ impl Worker {
     }
 
     pub(super) fn flush(&mut self) -> anyhow::Result<()> {
+        if std::mem::take(&mut self.must_reconnect) && self.backend.is_up() {
+            return self.link_failed(&LinkDown::Abandoned);
+        }
         if self.backend.lent.is_there() {
             return self.begin_all();
         }

@@ -5,12 +5,12 @@
 
 use super::served_queue::ServedQueue;
 use super::{QUEUES, Worker};
-use crate::backend::link::Link;
 use crate::frontend::vhost::mailbox::{Done, Order, Report};
 use crate::frontend::vhost::pending_request::PendingRequest;
-use crate::frontend::vhost::virtqueue::QueueError;
-use crate::frontend::vhost::virtqueue::QueueStart;
+use spline_link::queue_loan::ChainId;
 use spline_types::{BlockOp, ByteRange};
+use spline_virtqueue::queue::QueueError;
+use spline_virtqueue::queue::QueueStart;
 
 impl Worker {
     pub(super) fn report(&self, done: Done) {
@@ -18,7 +18,21 @@ impl Worker {
     }
 
     pub(super) fn execute_orders(&mut self) {
-        for order in self.setup.orders.take() {
+        self.deferred.extend(self.setup.orders.take());
+        self.execute_deferred();
+    }
+
+    /// An order may change a queue or its memory, so it waits until the gateway has returned all
+    /// queues.
+    pub(super) fn execute_deferred(&mut self) {
+        if self.deferred.is_empty() {
+            return;
+        }
+        if self.recall_queues() {
+            self.ended |= self.deferred.iter().any(|order| matches!(order, Order::End));
+            return;
+        }
+        while let Some(order) = self.deferred.pop_front() {
             self.execute(order);
         }
     }
@@ -59,10 +73,7 @@ impl Worker {
             // `finish` reports it when the last request has ended.
             Order::Abandon => return self.abandon(),
             Order::Join(hello) => {
-                let gateway = self.setup.gateway.clone();
-                self.backend.join(|| {
-                    Link::new(gateway, *hello, self.now).sharing(self.setup.takeover.clone())
-                });
+                self.backend.join(|| self.setup.link(*hello, self.now));
             }
             Order::Reopen => {
                 if std::mem::take(&mut self.lost) {
@@ -80,7 +91,7 @@ impl Worker {
     pub(super) fn start(&mut self, start: QueueStart) {
         let queue = start.queue;
         let next_available = start.next_available;
-        match ServedQueue::new(start, &self.poller, QUEUES + u64::from(queue)) {
+        match ServedQueue::new(start, self.setup.pace, &self.poller, QUEUES + u64::from(queue)) {
             Ok(mut served) => {
                 self.setup.metrics.resubmitted.inc_by(served.queue.orphans() as u64);
                 if self.was_lost {
@@ -102,6 +113,10 @@ impl Worker {
     /// The front-end has disconnected. Its memory is not touched any more: unsent requests are
     /// forgotten, sent ones are waited for.
     pub(super) fn abandon(&mut self) {
+        // The gateway answers a probe on this link without waiting for what nobody has sent again.
+        self.must_reconnect |= self.queues.values().any(|served| served.returned > 0)
+            || self.table.unsent().any(|id| ChainId::of(id).is_some());
+
         for (_, served) in std::mem::take(&mut self.queues) {
             if served.pausing.is_some() {
                 self.report(Done::Other);
@@ -117,7 +132,7 @@ impl Worker {
             }
         });
         self.abandoning = true;
-        if !nothing_open {
+        if !nothing_open || self.must_reconnect {
             self.probe();
         }
     }

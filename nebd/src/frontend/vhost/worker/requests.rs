@@ -6,14 +6,16 @@
 
 use super::served_queue::ServedQueue;
 use super::{FETCHES_PER_ITERATION, SPARE_SEGMENTS_MAX, Worker};
+use crate::backend::export_info::Export;
 use crate::backend::inflight::Entry;
 use crate::frontend::vhost::pending_request::{GuestRequest, PendingRequest};
-use crate::frontend::vhost::request::{self, Command, parse};
-use crate::frontend::vhost::status_codes::{BlkStatus, blk_status};
-use crate::frontend::vhost::virtqueue::{Chain, QueueError};
+use spline_link::queue_loan::ChainId;
 use spline_link::ring::PIECES_MAX;
 use spline_types::limits::VOLUME_INFLIGHT_REQUESTS;
 use spline_types::{BlockOp, ByteRange, Fault, Invalid};
+use spline_virtqueue::queue::{Chain, QueueError};
+use spline_virtqueue::request::{self, Command, Disk, parse};
+use spline_virtqueue::status_codes::{BlkStatus, blk_status};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -77,10 +79,11 @@ impl Worker {
     ) -> Result<(), QueueError> {
         let memory = Arc::clone(served.queue.memory());
         self.setup.export.geometry.size = self.setup.size.load(Ordering::Acquire);
+        let Export { geometry, read_only, .. } = self.setup.export;
         let parsed = if memory.is_damaged() {
             Err(QueueError::Truncated)
         } else {
-            parse(chain, &memory, &self.setup.export, served.writethrough)
+            parse(chain, &memory, Disk { geometry, read_only }, served.writethrough)
         };
         let (command, status) = parsed.inspect_err(|_| served.queue.forget(chain.head))?;
         let command =
@@ -88,6 +91,10 @@ impl Worker {
 
         let fenced = self.lost || served.fenced > 0;
         served.fenced = served.fenced.saturating_sub(1);
+        let original = (served.returned > 0).then_some(ChainId { queue: number, head: chain.head });
+        served.returned = served.returned.saturating_sub(1);
+        served.loan.note_fetch(self.now);
+
         let (written, outcome) = match command {
             Command::Block { op, range, fua } if !fenced => {
                 let mut data = self.spare.pop().unwrap_or_default();
@@ -103,7 +110,8 @@ impl Worker {
                     status,
                     abandoned: false,
                 };
-                self.table.admit(op, range, fua, PendingRequest::Guest(guest), self.now);
+                let client = original.map_or(0, ChainId::client);
+                self.table.admit_of(client, op, range, fua, PendingRequest::Guest(guest), self.now);
                 if let Some(answered) = self.answered.take() {
                     self.polling.learn(self.now.saturating_duration_since(answered));
                 }

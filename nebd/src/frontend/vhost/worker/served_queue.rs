@@ -1,15 +1,19 @@
 //! A queue that a worker serves, and the descriptors that belong to it.
 //!
-//! Called by the worker. Must not know: requests, the link.
+//! Called by the worker. Must not know: requests.
 
+use super::loan_policy::{LoanPolicy, Pace};
+use crate::backend::link::{Link, LinkDown};
 use crate::frontend::vhost::config_space::FLUSH;
 use crate::frontend::vhost::mailbox::Doorbell;
-use crate::frontend::vhost::virtqueue::QueueStart;
-use crate::frontend::vhost::virtqueue::{Queue, QueueError};
+use crate::frontend::vhost::ring_transport::RingTransport;
 use crate::sys::poller::Poller;
 use rustix::event::epoll::EventFlags;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
+use spline_link::queue_loan::QueueLoan;
+use spline_virtqueue::queue::QueueStart;
+use spline_virtqueue::queue::{Queue, QueueError};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -54,6 +58,11 @@ pub(crate) struct ServedQueue {
     pub last_flush: LastFlush,
     /// Writes must be durable when they are answered, because the driver has not accepted FLUSH.
     pub writethrough: bool,
+    /// Whether the gateway has the queue.
+    pub loan: LoanPolicy,
+    /// Number of heads, next to be fetched, whose requests the gateway may have begun while it had
+    /// the queue.
+    pub returned: usize,
     kick: Option<OwnedFd>,
     call: Option<OwnedFd>,
     error: Option<OwnedFd>,
@@ -66,6 +75,7 @@ impl ServedQueue {
     /// If its record makes no sense, or the front-end passed something other than an eventfd.
     pub(crate) fn new(
         mut start: QueueStart,
+        pace: Pace,
         poller: &Poller,
         token: u64,
     ) -> Result<Self, QueueError> {
@@ -80,6 +90,8 @@ impl ServedQueue {
             pausing: None,
             last_flush: LastFlush::Due,
             writethrough: start.features & FLUSH == 0,
+            loan: LoanPolicy::new(pace, Instant::now()),
+            returned: 0,
             kick: None,
             call: None,
             error: None,
@@ -168,7 +180,8 @@ impl ServedQueue {
     pub(crate) fn is_open(&self) -> bool {
         // Requests that an earlier process fetched must be answered before the queue may stop.
         let left = self.stopping && self.was_enabled && self.queue.orphans() > 0;
-        !self.broken && (left || (self.enabled && !self.stopping) || self.has_offered())
+        let is_wanted = left || (self.enabled && !self.stopping) || self.has_offered();
+        !self.broken && is_wanted && self.loan.is_own()
     }
 
     /// Whether looking for chains is worth while: the next one does not wait for memory.
@@ -183,6 +196,86 @@ impl ServedQueue {
             && self.queue.open() == 0
             && nothing_left
             && !self.has_offered()
+    }
+
+    /// As [`LoanPolicy::wants_loan`], for a queue that is in its usual state.
+    pub(crate) fn wants_loan(&mut self, is_possible: impl FnOnce() -> bool, now: Instant) -> bool {
+        let memory = self.queue.memory();
+        let is_usual = || {
+            self.enabled
+                && !(self.broken || self.stopping || self.pausing.is_some())
+                && self.queue.orphans() == 0
+                && self.outside_since.is_none()
+                && self.kick.is_some()
+                && self.call.is_some()
+                && !memory.is_logged()
+                && !memory.is_damaged()
+        };
+        self.loan.wants_loan(|| is_usual() && is_possible(), now)
+    }
+
+    /// Lends a settled queue, or else gives the attempt up.
+    ///
+    /// # Errors
+    /// The link ended; the caller calls [`Link::fail`].
+    pub(crate) fn lend(
+        &mut self,
+        number: u16,
+        ring: &mut RingTransport,
+        link: &Link,
+        poller: &Poller,
+        now: Instant,
+    ) -> Result<(), LinkDown> {
+        let queue = &mut self.queue;
+        let (size, features, rings) = (queue.size(), queue.features(), queue.addresses());
+        let regions = ring.regions_of(queue.memory());
+        let (Ok(record), Some(kick), Some(call)) = (queue.record_place(), &self.kick, &self.call)
+        else {
+            self.loan.resume(now);
+            return Ok(());
+        };
+
+        let loan = QueueLoan {
+            queue: number,
+            size,
+            record_size: record.size,
+            writethrough: self.writethrough,
+            features,
+            rings,
+            record_offset: record.offset,
+            regions,
+        };
+        let sent = ring.lend(link, &loan, [record.file, kick.as_fd(), call.as_fd()]);
+        if matches!(sent, Ok(true)) {
+            // Nobody reads the kick now, so epoll would report it for ever.
+            poller.remove(kick.as_fd());
+            self.loan.note_loan(now);
+        } else {
+            self.loan.resume(now);
+        }
+        sent.map(drop)
+    }
+
+    /// Continues a queue that the gateway no longer serves, as after a crash.
+    ///
+    /// # Errors
+    /// As [`ServedQueue::new`].
+    pub(crate) fn take_back(
+        &mut self,
+        has_kept: bool,
+        poller: &Poller,
+        token: u64,
+        now: Instant,
+    ) -> Result<(), QueueError> {
+        self.loan.resume(now);
+        let kick = self.kick.take();
+        self.set(Doorbell::Kick, kick, poller, token)?;
+
+        self.queue.resume()?;
+        self.returned = if has_kept { self.queue.orphans() } else { 0 };
+        // As at a start.
+        self.call();
+        Ok(())
     }
 
     /// Takes the guest's notification.

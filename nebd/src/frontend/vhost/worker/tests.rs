@@ -1,8 +1,6 @@
 //! A worker between a guest's virtqueues and a gateway's end of the link, step by step.
 
 use super::*;
-use crate::frontend::vhost::inflight_record::InflightRegion;
-use crate::frontend::vhost::tests::driver::{BUFFERS, Driver};
 use crate::frontend::vhost::tests::front_end::{PATIENCE, doorbell, is_readable};
 use crate::frontend::vhost::tests::gateway::{Gateway, GatewayLink};
 use crate::metrics::Families;
@@ -10,6 +8,8 @@ use prometheus_client::registry::Registry;
 use spline_link::Message;
 use spline_link::{Identity, Mode, Refusal};
 use spline_types::{BlockOp, Epoch, OnUnavailable, RequestId};
+use spline_virtqueue::driver::{BUFFERS, Driver};
+use spline_virtqueue::inflight_record::InflightRegion;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -19,6 +19,7 @@ const STATUS: u64 = BUFFERS + (3 << 20);
 /// Where a test's request headers are.
 const HEADERS: u64 = BUFFERS + (2 << 20);
 
+mod loans;
 mod migration;
 mod operations;
 
@@ -72,6 +73,7 @@ impl Setting {
             size: Arc::clone(&size),
             takeover: None,
             unflushed: Arc::default(),
+            pace: Pace { requests: 0, ..Pace::USUAL },
             serial: Arc::new(OnceLock::from("disk0".to_owned())),
             metrics: Families::new(&mut Registry::default()).of("disk0", "vhost-0"),
             orders: Arc::clone(&orders),

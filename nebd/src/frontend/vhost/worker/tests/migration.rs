@@ -1,10 +1,10 @@
 //! A worker whose guest moves to another host.
 
 use super::*;
-use crate::frontend::vhost::memory::DirtyLog;
 use crate::frontend::vhost::tests::front_end::file;
-use crate::frontend::vhost::virtqueue::Rings;
 use spline_types::Completion;
+use spline_virtqueue::memory::DirtyLog;
+use spline_virtqueue::queue::Rings;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 

@@ -1,15 +1,13 @@
 //! Turns a chain of descriptors into a request of a virtio block device (virtio 1.2, 5.2.6).
 //!
-//! Called by the worker. Must not know: rings, the link. A request consists of readable bytes (a
+//! Called by whoever serves the queue. Must not know: rings, the link. A request consists of readable bytes (a
 //! header of 16 bytes, then the data to write) and writable ones (the data that is read, then one
 //! status byte). The guest may split each part into buffers as it likes.
 
 use super::memory::{GuestMemory, Segment};
+use super::queue::{Chain, QueueError};
 use super::status_codes::BlkStatus;
-use super::virtqueue::{Chain, QueueError};
-use crate::backend::export_info::Export;
-use crate::config::SERIAL_BYTES;
-use spline_types::{BlockOp, ByteRange, Fault};
+use spline_types::{BlockOp, ByteRange, Fault, Geometry};
 use virtio_bindings::virtio_blk::*;
 
 /// Bytes of a request's header.
@@ -23,6 +21,18 @@ pub const RANGE_BYTES_MAX: u64 = 1 << 30;
 /// Bytes of a discard's or zeroing's range (virtio 1.2, 5.2.6, struct
 /// virtio_blk_discard_write_zeroes).
 const RANGE_BYTES: usize = 16;
+
+/// Bytes of a serial number, virtio 1.2 section 5.2.6, `VIRTIO_BLK_T_GET_ID`.
+pub const SERIAL_BYTES: usize = 20;
+
+/// What requests are checked against.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk {
+    /// Its size and block size.
+    pub geometry: Geometry,
+    /// Whether changes are refused.
+    pub read_only: bool,
+}
 
 /// What the guest asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +65,7 @@ pub enum Command {
 pub fn parse(
     chain: &mut Chain,
     memory: &GuestMemory,
-    export: &Export,
+    disk: Disk,
     writethrough: bool,
 ) -> Result<(Command, Segment), QueueError> {
     let framing = QueueError::Framing {
@@ -70,7 +80,7 @@ pub fn parse(
     let status = take_last_byte(chain).ok_or(framing)?;
     let [t0, t1, t2, t3, _, _, _, _, sector @ ..] = header;
     let kind = u32::from_le_bytes([t0, t1, t2, t3]);
-    let command = command(kind, u64::from_le_bytes(sector), chain, memory, export, writethrough);
+    let command = command(kind, u64::from_le_bytes(sector), chain, memory, disk, writethrough);
     Ok((command.unwrap_or_else(Command::Refused), status))
 }
 
@@ -79,14 +89,12 @@ fn command(
     sector: u64,
     chain: &mut Chain,
     memory: &GuestMemory,
-    export: &Export,
+    disk: Disk,
     writethrough: bool,
 ) -> Result<Command, Fault> {
     match kind {
-        VIRTIO_BLK_T_IN => data(BlockOp::Read, sector, chain.writable_bytes, false, export),
-        VIRTIO_BLK_T_OUT => {
-            data(BlockOp::Write, sector, chain.readable_bytes, writethrough, export)
-        }
+        VIRTIO_BLK_T_IN => data(BlockOp::Read, sector, chain.writable_bytes, false, disk),
+        VIRTIO_BLK_T_OUT => data(BlockOp::Write, sector, chain.readable_bytes, writethrough, disk),
         VIRTIO_BLK_T_FLUSH => {
             Ok(Command::Block { op: BlockOp::Flush, range: ByteRange::EMPTY, fua: false })
         }
@@ -98,30 +106,24 @@ fn command(
             {
                 return Err(Fault::Invalid(spline_types::Invalid::Flags));
             }
-            trim(kind, &bytes, writethrough, export)
+            trim(kind, &bytes, writethrough, disk)
         }
         _ => Err(Fault::Unsupported),
     }
 }
 
-fn data(
-    op: BlockOp,
-    sector: u64,
-    bytes: u64,
-    fua: bool,
-    export: &Export,
-) -> Result<Command, Fault> {
+fn data(op: BlockOp, sector: u64, bytes: u64, fua: bool, disk: Disk) -> Result<Command, Fault> {
     if !bytes.is_multiple_of(SECTOR_BYTES) {
         return Err(Fault::Invalid(spline_types::Invalid::Alignment));
     }
-    block(op, sector, bytes, fua, export)
+    block(op, sector, bytes, fua, disk)
 }
 
 fn trim(
     kind: u32,
     bytes: &[u8; RANGE_BYTES],
     writethrough: bool,
-    export: &Export,
+    disk: Disk,
 ) -> Result<Command, Fault> {
     let [s0, s1, s2, s3, s4, s5, s6, s7, n0, n1, n2, n3, flags @ ..] = *bytes;
     let sector = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
@@ -139,23 +141,17 @@ fn trim(
     if length > RANGE_BYTES_MAX {
         return Err(Fault::Invalid(spline_types::Invalid::TooLarge));
     }
-    block(op, sector, length, writethrough && op != BlockOp::Discard, export)
+    block(op, sector, length, writethrough && op != BlockOp::Discard, disk)
 }
 
-fn block(
-    op: BlockOp,
-    sector: u64,
-    length: u64,
-    fua: bool,
-    export: &Export,
-) -> Result<Command, Fault> {
+fn block(op: BlockOp, sector: u64, length: u64, fua: bool, disk: Disk) -> Result<Command, Fault> {
     let past_end = Fault::Invalid(spline_types::Invalid::PastEnd);
     let offset = sector.checked_mul(SECTOR_BYTES).ok_or(past_end)?;
     let range = ByteRange::new(offset, length).ok_or(past_end)?;
-    if op.modifies() && export.read_only {
+    if op.modifies() && disk.read_only {
         return Err(Fault::ReadOnly);
     }
-    export.geometry.check(op, range)?;
+    disk.geometry.check(op, range)?;
     if range.is_empty() {
         return Ok(Command::Nothing);
     }

@@ -1,6 +1,6 @@
 //! One part of a virtqueue in guest memory: descriptor table, available ring or used ring.
 //!
-//! Made by [`GuestMemory::ring`](super::GuestMemory::ring), used by `virtqueue`. Integers are
+//! Made by [`GuestMemory::ring`](super::GuestMemory::ring), used by `queue`. Integers are
 //! little-endian (virtio 1.2, 2.7). Must not know: what the integers mean.
 
 use super::Region;

@@ -1,14 +1,15 @@
 //! One split virtqueue (virtio 1.2, 2.7): fetches chains of descriptors, writes used entries, and
 //! handles notifications.
 //!
-//! Called by the worker that owns the queue. Must not know: what the buffers mean, sockets.
+//! Called by the thread that owns the queue. Must not know: what the buffers mean, sockets.
 //! `guest_cannot_crash_us`: every word of the rings is copied once into private memory, then
 //! checked, then used. If the rings are corrupt, an error is returned and only this queue ends.
 //! `complete_once`: a head is used once for each time it was fetched.
 
-use super::inflight_record::{QueueRecord, RecordError, Recovered};
+use super::inflight_record::{InflightError, QueueRecord, RecordError, RecordPlace, Recovered};
 use super::memory::{GuestMemory, OutsideMemory, Ring, Segment};
-use crate::config::QUEUE_SIZE_MAX;
+use crate::QUEUE_SIZE_MAX;
+use spline_link::queue_loan::RingAddresses;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
@@ -199,16 +200,78 @@ impl Queue {
             table_at: Vec::new(),
         };
 
-        queue.used = queue.rings.used.load_u16(2, Ordering::Acquire);
-        queue.published = queue.used;
-        if let Some(record) = &mut queue.record {
-            if record.recover(queue.used, &mut queue.orphans)? == Recovered::Known {
-                queue.next_available = queue.used.wrapping_add(queue.orphans.len() as u16);
-            }
-            queue.orphans.reverse();
-        }
-        queue.log_used_ring();
+        queue.resume()?;
         Ok(queue)
+    }
+
+    /// Continues where the rings and the record are, after another process has served the queue.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub fn resume(&mut self) -> Result<(), QueueError> {
+        debug_assert_eq!(self.open, 0, "requests of this process would be fetched again");
+        self.used = self.rings.used.load_u16(2, Ordering::Acquire);
+        self.published = self.used;
+        self.listening = true;
+        if let Some(record) = &mut self.record {
+            if record.recover(self.used, &mut self.orphans)? == Recovered::Known {
+                self.next_available = self.used.wrapping_add(self.orphans.len() as u16);
+            }
+            self.orphans.reverse();
+        }
+        self.log_used_ring();
+        Ok(())
+    }
+
+    /// Whether the guest has the answers to all that was fetched, so that another process could
+    /// take over.
+    pub fn is_settled(&self) -> bool {
+        self.open == 0 && self.orphans.is_empty() && self.published == self.next_available
+    }
+
+    /// Returns the record of a settled queue. Makes one if the front-end keeps none.
+    ///
+    /// # Errors
+    /// If the kernel has no memory or descriptor left.
+    pub fn record_place(&mut self) -> Result<RecordPlace<'_>, InflightError> {
+        let record = match self.record.take() {
+            Some(record) => record,
+            None => {
+                let mut record = QueueRecord::create(self.size)?;
+                record.begin(self.used);
+                record
+            }
+        };
+        Ok(self.record.insert(record).place())
+    }
+
+    /// Its number of descriptors.
+    pub fn size(&self) -> u16 {
+        self.size
+    }
+
+    /// The features that it heeds.
+    pub fn features(&self) -> u64 {
+        (FEATURE_EVENT_INDEX * u64::from(self.event_index))
+            | (FEATURE_INDIRECT * u64::from(self.indirect))
+    }
+
+    /// Where the guest has the rings.
+    pub fn addresses(&self) -> RingAddresses {
+        let Rings { descriptors, available, used, .. } = &self.rings;
+        let [descriptors, available, used] =
+            [descriptors, available, used].map(Ring::guest_address);
+        RingAddresses { descriptors, available, used }
+    }
+
+    /// Whether there are used entries that the guest can not see yet.
+    pub fn has_unpublished(&self) -> bool {
+        self.used != self.published
+    }
+
+    /// Whether the rings show chains without an answer, whichever process serves them.
+    pub fn has_unanswered(&self) -> bool {
+        self.available() != self.rings.used.load_u16(2, Ordering::Acquire)
     }
 
     /// Continues with other memory, or with rings at other addresses.

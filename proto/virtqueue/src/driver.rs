@@ -1,52 +1,55 @@
 //! A guest's driver, for tests. It has memory, writes virtqueues by hand, and reads the used
 //! entries.
+#![allow(missing_docs, clippy::missing_panics_doc, reason = "only tests use it")]
 
-use crate::frontend::vhost::memory::{GuestMemory, RegionLayout, Segment};
-use crate::frontend::vhost::tests::front_end::file;
-use crate::frontend::vhost::virtqueue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
-use crate::frontend::vhost::virtqueue::{QueueStart, Rings};
+use crate::memory::{GuestMemory, RegionLayout, Segment};
+use crate::queue::{FEATURE_EVENT_INDEX, FEATURE_INDIRECT, Queue, find_rings};
+use crate::queue::{QueueStart, Rings};
+use rustix::fs::MemfdFlags;
 use std::sync::Arc;
 
 /// First address for the guest.
-pub(crate) const BASE: u64 = 0x10_0000;
+pub const BASE: u64 = 0x10_0000;
 /// First address for the front-end.
 const USER: u64 = 0x7f00_0000_0000;
 /// Bytes of memory.
-pub(crate) const BYTES: u64 = 4 << 20;
+pub const BYTES: u64 = 4 << 20;
 /// Offsets of the descriptor table, the available ring and the used ring.
-pub(crate) const RINGS: (u64, u64, u64) = (0, 0x8000, 0xa000);
+pub const RINGS: (u64, u64, u64) = (0, 0x8000, 0xa000);
 /// Where buffers begin, as a guest address.
-pub(crate) const BUFFERS: u64 = BASE + 0x10000;
+pub const BUFFERS: u64 = BASE + 0x10000;
 
-pub(crate) const NEXT: u16 = 1;
-pub(crate) const WRITE: u16 = 2;
-pub(crate) const INDIRECT: u16 = 4;
+pub const NEXT: u16 = 1;
+pub const WRITE: u16 = 2;
+pub const INDIRECT: u16 = 4;
 
 /// The driver.
-pub(crate) struct Driver {
-    pub(crate) memory: Arc<GuestMemory>,
-    pub(crate) size: u16,
+pub struct Driver {
+    pub memory: Arc<GuestMemory>,
+    pub size: u16,
     offered: u16,
     seen: u16,
 }
 
 impl Driver {
-    pub(crate) fn new(size: u16) -> Self {
+    pub fn new(size: u16) -> Self {
         let layout =
             RegionLayout { guest_address: BASE, length: BYTES, user_address: USER, offset: 0 };
-        let memory = Arc::new(GuestMemory::map(vec![(layout, file(BYTES))]).expect("maps"));
+        let file = rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC).expect("memfd");
+        rustix::fs::ftruncate(&file, BYTES).expect("grows");
+        let memory = Arc::new(GuestMemory::map(vec![(layout, file)]).expect("maps"));
         Self { memory, size, offered: 0, seen: 0 }
     }
 
     /// A driver whose rings have had so many entries.
-    pub(crate) fn starting_at(size: u16, index: u16) -> Self {
+    pub fn starting_at(size: u16, index: u16) -> Self {
         let driver = Self { offered: index, seen: index, ..Self::new(size) };
         driver.set_available(index);
         driver.put(BASE + RINGS.2 + 2, &index.to_le_bytes());
         driver
     }
 
-    pub(crate) fn rings(&self) -> Rings {
+    pub fn rings(&self) -> Rings {
         let (descriptors, available, used) = RINGS;
         find_rings(
             &self.memory,
@@ -57,7 +60,7 @@ impl Driver {
         .expect("rings are in memory")
     }
 
-    pub(crate) fn start(&self, features: u64) -> QueueStart {
+    pub fn start(&self, features: u64) -> QueueStart {
         QueueStart {
             queue: 0,
             size: self.size,
@@ -73,11 +76,11 @@ impl Driver {
         }
     }
 
-    pub(crate) fn queue(&self) -> Queue {
+    pub fn queue(&self) -> Queue {
         Queue::start(&mut self.start(FEATURE_INDIRECT)).expect("starts")
     }
 
-    pub(crate) fn queue_with_events(&self) -> Queue {
+    pub fn queue_with_events(&self) -> Queue {
         Queue::start(&mut self.start(FEATURE_INDIRECT | FEATURE_EVENT_INDEX)).expect("starts")
     }
 
@@ -85,11 +88,11 @@ impl Driver {
         Segment { region: 0, offset: address - BASE, length: length as u32 }
     }
 
-    pub(crate) fn put(&self, address: u64, bytes: &[u8]) {
+    pub fn put(&self, address: u64, bytes: &[u8]) {
         self.memory.write(Self::segment(address, bytes.len()), 0, bytes);
     }
 
-    pub(crate) fn get(&self, address: u64, length: usize) -> Vec<u8> {
+    pub fn get(&self, address: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
         self.memory.read(Self::segment(address, length), 0, &mut bytes);
         bytes
@@ -99,7 +102,7 @@ impl Driver {
         u16::from_le_bytes(self.get(address, 2).try_into().expect("two bytes"))
     }
 
-    pub(crate) fn descriptor_bytes(address: u64, length: u32, flags: u16, next: u16) -> [u8; 16] {
+    pub fn descriptor_bytes(address: u64, length: u32, flags: u16, next: u16) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&address.to_le_bytes());
         bytes[8..12].copy_from_slice(&length.to_le_bytes());
@@ -108,7 +111,7 @@ impl Driver {
         bytes
     }
 
-    pub(crate) fn describe(&self, at: u16, address: u64, length: u32, flags: u16, next: u16) {
+    pub fn describe(&self, at: u16, address: u64, length: u32, flags: u16, next: u16) {
         self.put(
             BASE + RINGS.0 + 16 * u64::from(at),
             &Self::descriptor_bytes(address, length, flags, next),
@@ -117,7 +120,7 @@ impl Driver {
 
     /// Writes a chain from descriptor `first` on. Each part is an address, a length, and whether it
     /// is writable.
-    pub(crate) fn chain(&self, first: u16, parts: &[(u64, u32, bool)]) {
+    pub fn chain(&self, first: u16, parts: &[(u64, u32, bool)]) {
         for (number, (address, length, writable)) in parts.iter().enumerate() {
             let at = first + number as u16;
             let more = number + 1 < parts.len();
@@ -126,37 +129,37 @@ impl Driver {
         }
     }
 
-    pub(crate) fn offer(&mut self, head: u16) {
+    pub fn offer(&mut self, head: u16) {
         let at = BASE + RINGS.1 + 4 + 2 * u64::from(self.offered % self.size);
         self.put(at, &head.to_le_bytes());
         self.offered = self.offered.wrapping_add(1);
         self.set_available(self.offered);
     }
 
-    pub(crate) fn set_available(&self, index: u16) {
+    pub fn set_available(&self, index: u16) {
         self.put(BASE + RINGS.1 + 2, &index.to_le_bytes());
     }
 
     /// Sets the used index at which the driver wants a notification.
-    pub(crate) fn want(&self, index: u16) {
+    pub fn want(&self, index: u16) {
         self.put(BASE + RINGS.1 + 4 + 2 * u64::from(self.size), &index.to_le_bytes());
     }
 
-    pub(crate) fn set_no_interrupt(&self, on: bool) {
+    pub fn set_no_interrupt(&self, on: bool) {
         self.put(BASE + RINGS.1, &u16::from(on).to_le_bytes());
     }
 
     /// The available index at which the device wants a notification.
-    pub(crate) fn wanted(&self) -> u16 {
+    pub fn wanted(&self) -> u16 {
         self.get_u16(BASE + RINGS.2 + 4 + 8 * u64::from(self.size))
     }
 
-    pub(crate) fn used_flags(&self) -> u16 {
+    pub fn used_flags(&self) -> u16 {
         self.get_u16(BASE + RINGS.2)
     }
 
     /// The entries used since the last call: head and bytes written.
-    pub(crate) fn used(&mut self) -> Vec<(u32, u32)> {
+    pub fn used(&mut self) -> Vec<(u32, u32)> {
         let index = self.get_u16(BASE + RINGS.2 + 2);
         let mut new = Vec::new();
         while self.seen != index {

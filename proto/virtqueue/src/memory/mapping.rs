@@ -6,9 +6,11 @@
 
 use rustix::fs::FileType;
 use spline_link::FileMapping;
-use spline_link::sigbus_guard::{Guard, Replace};
+use spline_link::shared_memory::SharedMemory;
+use spline_link::sigbus_guard::Replace;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use thiserror::Error;
 use vm_memory::AtomicInteger;
@@ -58,10 +60,12 @@ pub enum MapError {
 
 /// Shared, writable memory of a file, unmapped when dropped.
 #[derive(Debug)]
-pub struct Mapping {
-    /// First, so that it is dropped before the mapping is removed.
-    guard: Guard,
-    bytes: FileMapping,
+pub struct Mapping(Arc<SharedMemory>);
+
+impl From<Arc<SharedMemory>> for Mapping {
+    fn from(memory: Arc<SharedMemory>) -> Self {
+        Self(memory)
+    }
 }
 
 impl Mapping {
@@ -87,9 +91,8 @@ impl Mapping {
         }
 
         let bytes = FileMapping::new(fd, offset, length)?;
-        // SAFETY: the order of the fields drops the guard first.
-        let guard = unsafe { Guard::new(&bytes, Replace::Page, MAPPINGS_MAX) };
-        Ok(Self { guard: guard.ok_or(MapError::TooMany)?, bytes })
+        let memory = SharedMemory::guarded(bytes, offset, Replace::Page, MAPPINGS_MAX);
+        Ok(Self(Arc::new(memory.ok_or(MapError::TooMany)?)))
     }
 
     /// The same for a descriptor that the caller keeps.
@@ -102,28 +105,33 @@ impl Mapping {
 
     /// The file.
     pub fn fd(&self) -> BorrowedFd<'_> {
-        self.bytes.fd()
+        self.0.mapping().fd()
+    }
+
+    /// Where it begins in the file, bytes.
+    pub fn offset(&self) -> u64 {
+        self.0.offset()
     }
 
     /// Bytes.
     pub fn length(&self) -> u64 {
-        self.bytes.length() as u64
+        self.0.mapping().length() as u64
     }
 
     /// Whether a page has vanished, because the front-end truncated the file.
     pub fn is_damaged(&self) -> bool {
-        self.guard.is_damaged()
+        self.0.is_damaged()
     }
 
     /// The address of `length` bytes at `at`, if they are in the mapping. For the kernel to read or
     /// write, and to check alignment.
     pub(super) fn pointer(&self, at: u64, length: usize) -> Option<*mut u8> {
-        self.bytes.pointer(at, length)
+        self.0.mapping().pointer(at, length)
     }
 
     /// Reads the bytes at `at`. Reads zeros past the end.
     pub fn read(&self, at: u64, into: &mut [u8]) {
-        if self.bytes.read(at, into).is_none() {
+        if self.0.mapping().read(at, into).is_none() {
             debug_assert!(false, "read beyond the end: at={at} length={}", into.len());
             into.fill(0);
         }
@@ -131,7 +139,7 @@ impl Mapping {
 
     /// Writes `bytes` at `at`. Ignores bytes past the end.
     pub fn write(&self, at: u64, bytes: &[u8]) {
-        let written = self.bytes.write(at, bytes);
+        let written = self.0.mapping().write(at, bytes);
         debug_assert!(written.is_some(), "write beyond the end: at={at} length={}", bytes.len());
     }
 
@@ -141,7 +149,7 @@ impl Mapping {
             self.pointer(at, size_of::<T>()).is_none_or(is_aligned),
             "unaligned: at={at}"
         );
-        self.bytes.atomic(at)
+        self.0.mapping().atomic(at)
     }
 
     /// Sets bits of one byte.

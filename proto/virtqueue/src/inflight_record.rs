@@ -2,7 +2,7 @@
 //! (vhost-user specification, "Inflight I/O tracking", split virtqueues). The front-end keeps the
 //! memory while nebd is away, and gives it to the next nebd.
 //!
-//! Made by `device`, updated by `virtqueue`. [`tracker`] defines the order of the steps. Must
+//! Updated by `queue`. [`Tracker`] defines the order of the steps. Must
 //! not know: what the descriptors mean. `complete_once`: after a crash, exactly the heads that were
 //! fetched and not answered come back.
 //!
@@ -15,10 +15,10 @@ mod tracker;
 pub use tracker::{RecordError, Recovered, Tracker};
 
 use super::memory::{MapError, Mapping};
-use crate::config::{QUEUE_SIZE_MAX, QUEUES_MAX};
+use crate::{QUEUE_SIZE_MAX, QUEUES_MAX};
 use rustix::fs::{MemfdFlags, SealFlags};
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use thiserror::Error;
@@ -154,6 +154,46 @@ pub struct Part {
 
 /// The record of one queue.
 pub type QueueRecord = Tracker<Part>;
+
+/// Where another process finds the record of one queue.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordPlace<'a> {
+    /// Its file.
+    pub file: BorrowedFd<'a>,
+    /// The offset of the queue's part, bytes.
+    pub offset: u64,
+    /// The descriptors for which it has entries.
+    pub size: u16,
+}
+
+impl QueueRecord {
+    /// An unused record that no front-end keeps.
+    ///
+    /// # Errors
+    /// As [`InflightRegion::create`].
+    pub fn create(size: u16) -> Result<Self, InflightError> {
+        let (file, _) = InflightRegion::create(1, size)?;
+        Self::adopt(RecordPlace { file: file.as_fd(), offset: 0, size })
+    }
+
+    /// Maps the record of one queue.
+    ///
+    /// # Errors
+    /// As [`InflightRegion::adopt`].
+    pub fn adopt(
+        RecordPlace { file, offset, size }: RecordPlace<'_>,
+    ) -> Result<Self, InflightError> {
+        let region = Arc::new(InflightRegion::adopt(file, offset, u64::MAX, 1, size)?);
+        Ok(Self::new(Part { region, start: 0 }, size))
+    }
+
+    /// Where it is.
+    pub fn place(&self) -> RecordPlace<'_> {
+        let Part { region, start } = self.cells();
+        let offset = region.mapping.offset() + start;
+        RecordPlace { file: region.mapping.fd(), offset, size: self.size() }
+    }
+}
 
 impl Cells for Part {
     fn load_u8(&self, at: u64) -> u8 {

@@ -1,10 +1,10 @@
 use super::*;
-use crate::frontend::vhost::tests::driver::{BUFFERS, Driver};
+use crate::driver::{BUFFERS, Driver};
 use proptest::prelude::*;
-use spline_types::Invalid;
+use spline_types::{BlockSize, Invalid};
 
-fn export(read_only: bool) -> Export {
-    Export { read_only, ..Export::new("disk", 1 << 30) }
+fn disk(read_only: bool) -> Disk {
+    Disk { geometry: Geometry { size: 1 << 30, block_size: BlockSize::B4096 }, read_only }
 }
 
 /// Splits `bytes` bytes at `address` into buffers at the given places.
@@ -32,7 +32,7 @@ fn ask(
     writable: u32,
     cuts: (&[u32], &[u32]),
     writethrough: bool,
-    export: &Export,
+    disk: Disk,
 ) -> Fixture {
     let mut driver = Driver::new(64);
     driver.put(BUFFERS, readable);
@@ -48,7 +48,7 @@ fn ask(
     let mut queue = driver.queue();
     let mut chain = Chain::default();
     queue.fetch(&mut chain).expect("a sound chain");
-    let result = parse(&mut chain, &driver.memory, export, writethrough);
+    let result = parse(&mut chain, &driver.memory, disk, writethrough);
     Fixture { driver, result, chain }
 }
 
@@ -57,7 +57,7 @@ fn header(kind: u32, sector: u64) -> Vec<u8> {
 }
 
 fn wish_of(readable: &[u8], writable: u32) -> Command {
-    ask(readable, writable, (&[], &[]), false, &export(false)).result.expect("framed").0
+    ask(readable, writable, (&[], &[]), false, disk(false)).result.expect("framed").0
 }
 
 fn range(offset: u64, length: u64) -> ByteRange {
@@ -122,7 +122,7 @@ fn what_can_not_be_done_is_refused() {
         &ranged(VIRTIO_BLK_T_DISCARD, 0, 8, 0),
         &ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 0),
     ] {
-        let asked = ask(request, 1, (&[], &[]), false, &export(true));
+        let asked = ask(request, 1, (&[], &[]), false, disk(true));
         assert_eq!(asked.result.expect("framed").0, Command::Refused(Fault::ReadOnly));
     }
 }
@@ -130,7 +130,7 @@ fn what_can_not_be_done_is_refused() {
 #[test]
 fn without_a_header_or_a_status_nothing_can_be_answered() {
     for (readable, writable) in [(15, 1), (16, 0), (0, 513)] {
-        let asked = ask(&vec![0; readable], writable, (&[], &[]), false, &export(false));
+        let asked = ask(&vec![0; readable], writable, (&[], &[]), false, disk(false));
         assert!(matches!(asked.result, Err(QueueError::Framing { .. })), "{readable} {writable}");
     }
 }
@@ -143,7 +143,7 @@ fn without_flushes_writes_are_durable_at_once() {
         (&ranged(VIRTIO_BLK_T_WRITE_ZEROES, 0, 8, 0), true),
         (&header(VIRTIO_BLK_T_FLUSH, 0), false),
     ] {
-        match ask(request, 1, (&[], &[]), true, &export(false)).result.expect("framed").0 {
+        match ask(request, 1, (&[], &[]), true, disk(false)).result.expect("framed").0 {
             Command::Block { fua: got, .. } => assert_eq!(got, fua),
             other => panic!("{other:?}"),
         }
@@ -153,8 +153,7 @@ fn without_flushes_writes_are_durable_at_once() {
 #[test]
 fn the_serial_is_cut_or_filled_up() {
     for room in [0, 5, 20, 30] {
-        let asked =
-            ask(&header(VIRTIO_BLK_T_GET_ID, 0), room + 1, (&[], &[7]), false, &export(false));
+        let asked = ask(&header(VIRTIO_BLK_T_GET_ID, 0), room + 1, (&[], &[7]), false, disk(false));
         asked.driver.put(BUFFERS + (1 << 20), &[0xee; 32]);
         let written = write_serial(&asked.driver.memory, &asked.chain.writable, "disk0");
         let mut expected = b"disk0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0".to_vec();
@@ -183,7 +182,7 @@ proptest! {
         };
 
         let asked =
-            ask(&request, writable, (&readable_cuts, &writable_cuts), false, &export(false));
+            ask(&request, writable, (&readable_cuts, &writable_cuts), false, disk(false));
         let (command, status) = asked.result.expect("framed");
         let op = if is_write { BlockOp::Write } else { BlockOp::Read };
         prop_assert_eq!(

@@ -1,7 +1,7 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
-//! Made by `device`; used by `virtqueue`, `request` and the worker. [`mapping`] holds the bytes;
-//! [`ring`] and [`dirty_log`] are views of them. Must not know: messages, descriptors.
+//! Used by `queue` and `request`. [`Mapping`] holds the bytes; [`Ring`] and [`DirtyLog`] are views of
+//! them. Must not know: messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most
@@ -15,12 +15,11 @@ pub use dirty_log::DirtyLog;
 pub use mapping::{MapError, Mapping};
 pub use ring::Ring;
 
+pub use spline_link::queue_loan::GUEST_REGIONS_MAX as REGIONS_MAX;
+
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use thiserror::Error;
-
-/// Most regions of one guest, the same as in Linux's vhost (VHOST_USER_GET_MAX_MEM_SLOTS).
-pub const REGIONS_MAX: usize = 509;
 
 /// The layout of a region (vhost-user specification, "Memory regions description"). All values in
 /// bytes.
@@ -85,13 +84,16 @@ pub struct Region {
 }
 
 impl Region {
-    fn map(layout: RegionLayout, file: OwnedFd) -> Result<Self, MemoryError> {
+    fn new(
+        layout: RegionLayout,
+        map: impl FnOnce() -> Result<Mapping, MapError>,
+    ) -> Result<Self, MemoryError> {
         let ends = (
             layout.guest_address.checked_add(layout.length),
             layout.user_address.checked_add(layout.length),
         );
         let (Some(_), Some(_)) = ends else { return Err(MemoryError::Wraps(layout)) };
-        match Mapping::new(file, layout.offset, layout.length) {
+        match map() {
             Ok(mapping) => Ok(Self { layout, mapping }),
             Err(why) => Err(MemoryError::Map { guest_address: layout.guest_address, why }),
         }
@@ -171,11 +173,34 @@ impl GuestMemory {
         Ok(memory)
     }
 
+    /// Puts regions that are mapped already at their guest addresses. Rings are found by those too.
+    ///
+    /// # Errors
+    /// As [`map`](Self::map).
+    pub fn of_mapped(table: impl IntoIterator<Item = (u64, Mapping)>) -> Result<Self, MemoryError> {
+        let mut memory = Self::default();
+        for (guest_address, mapping) in table {
+            let (length, offset) = (mapping.length(), mapping.offset());
+            let layout =
+                RegionLayout { guest_address, length, user_address: guest_address, offset };
+            memory.insert(layout, || Ok(mapping))?;
+        }
+        Ok(memory)
+    }
+
     fn add(&mut self, layout: RegionLayout, fd: OwnedFd) -> Result<(), MemoryError> {
+        self.insert(layout, || Mapping::new(fd, layout.offset, layout.length))
+    }
+
+    fn insert(
+        &mut self,
+        layout: RegionLayout,
+        map: impl FnOnce() -> Result<Mapping, MapError>,
+    ) -> Result<(), MemoryError> {
         if self.regions.len() >= REGIONS_MAX {
             return Err(MemoryError::TooMany);
         }
-        let region = Region::map(layout, fd)?;
+        let region = Region::new(layout, map)?;
         if let Some(other) = self.regions.iter().find(|other| other.overlaps(&region)) {
             return Err(MemoryError::Overlap(other.guest_address(), layout.guest_address));
         }

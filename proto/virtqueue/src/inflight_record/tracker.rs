@@ -1,7 +1,7 @@
 //! The order of steps that keeps a queue's record correct whenever the process dies (vhost-user
 //! specification, "Inflight I/O tracking").
 //!
-//! Used by `virtqueue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the
+//! Used by `queue` through [`QueueRecord`](super::QueueRecord). A pure core over [`Cells`]: the
 //! next process sees a store only together with all stores before it. Must not know: where the
 //! cells are.
 
@@ -134,7 +134,8 @@ impl<C: Cells> Tracker<C> {
         Ok(recovered)
     }
 
-    fn begin(&mut self, used_index: u16) {
+    /// Begins an unused record.
+    pub(crate) fn begin(&mut self, used_index: u16) {
         for head in 0..self.size {
             self.cells.store_u8(entry(head, INFLIGHT), 0);
         }
@@ -195,6 +196,10 @@ impl<C: Cells> Tracker<C> {
             self.cells.store_u8(entry(head, INFLIGHT), 0);
         }
         self.cells.store_u16(USED_INDEX, used_index);
+    }
+
+    pub(super) fn cells(&self) -> &C {
+        &self.cells
     }
 
     /// Number of descriptors that it has entries for.

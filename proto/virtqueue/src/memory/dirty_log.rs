@@ -1,7 +1,7 @@
 //! The dirty log: marks the pages of the guest that were written, for a migration that copies its
 //! memory meanwhile (vhost-user specification, "Migration").
 //!
-//! Made by `device`, marked through `GuestMemory`. Must not know: which code writes, and why.
+//! Made by nebd, marked through `GuestMemory`. Must not know: which code writes, and why.
 
 use super::mapping::{MapError, Mapping};
 use std::os::fd::BorrowedFd;

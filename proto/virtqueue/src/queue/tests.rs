@@ -1,8 +1,8 @@
 mod virtio_queue;
 
 use super::*;
-use crate::frontend::vhost::inflight_record::InflightRegion;
-use crate::frontend::vhost::tests::driver::{BASE, BUFFERS, BYTES, Driver, INDIRECT, NEXT, WRITE};
+use crate::driver::{BASE, BUFFERS, BYTES, Driver, INDIRECT, NEXT, WRITE};
+use crate::inflight_record::InflightRegion;
 use proptest::prelude::*;
 use std::os::fd::AsFd;
 

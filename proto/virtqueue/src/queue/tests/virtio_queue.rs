@@ -2,7 +2,7 @@
 //! and both drivers write the same random rings.
 
 use super::*;
-use crate::frontend::vhost::tests::driver::RINGS;
+use crate::driver::RINGS;
 use ::virtio_queue::{Queue as Reference, QueueT};
 use proptest::collection::vec;
 use vm_memory::{FileOffset, GuestAddress, GuestMemoryMmap};

@@ -1,0 +1,175 @@
+//! The fast path of one connection. A usual read is a row in a table, and goes straight to the
+//! disk's engine: it has no future and no timer, and up to [`COPIED_BYTES_MAX`] no allocation.
+//!
+//! Called by the service, which executes what is declined here in the general path. Must not know:
+//! what makes a read usual. Invariants: `fast_is_optional`, `bounded`.
+
+use super::Service;
+use super::rights::Rights;
+use crate::decline::Decline;
+use crate::replica::copyset::fast_read::{FastAnswer, FastRead};
+use slab::Slab;
+use spline_disk::{AlignedBuffer, EndedRead, FileRange, ReadList};
+use spline_types::lock::Mutex;
+use spline_types::{ChunkCommand, ChunkOp};
+use spline_wire::chunk_messages::{ReadMode, Reply, decode_request_with};
+use spline_wire::tenant_budget::Charge;
+use spline_wire::{Frame, FrameRef, FrameSender, Kind, TrySendError};
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+/// Longest read. The general path costs a longer one little.
+const READ_BYTES_MAX: u32 = 128 << 10;
+/// Longest data that is copied into the send queue. A longer one takes its buffer along.
+const COPIED_BYTES_MAX: usize = 16 << 10;
+/// Most reads of a connection under way: several times what the disk's engine takes at once.
+const ROWS_MAX: usize = 512;
+/// Most idle buffers of a server: 5 MiB.
+const SPARE_BUFFERS_MAX: usize = 256;
+
+/// A chunk request as it has arrived.
+pub(super) struct Call {
+    pub frame: Frame,
+    pub charge: Charge,
+}
+
+/// Buffers that reads have used, for all connections of a server.
+#[derive(Default)]
+pub(crate) struct SpareBuffers(Mutex<Vec<AlignedBuffer>>);
+
+impl SpareBuffers {
+    fn take(&self, bytes: usize) -> AlignedBuffer {
+        if bytes > COPIED_BYTES_MAX {
+            return AlignedBuffer::with_capacity(bytes);
+        }
+        self.0.lock().pop().unwrap_or_else(|| AlignedBuffer::with_capacity(COPIED_BYTES_MAX))
+    }
+
+    fn put(&self, buffer: AlignedBuffer) {
+        let mut spare = self.0.lock();
+        if spare.len() < SPARE_BUFFERS_MAX {
+            spare.push(buffer);
+        }
+    }
+}
+
+struct Row {
+    /// Kept for the general path.
+    call: Call,
+    read: FastRead,
+    since: Instant,
+}
+
+/// The reads of one connection that the disk has.
+pub(super) struct FastReads<'a> {
+    service: &'a Service,
+    sender: &'a FrameSender,
+    rights: Rights,
+    rows: Slab<Row>,
+    disk: ReadList,
+    /// Reads that were offered.
+    offered: u32,
+}
+
+impl<'a> FastReads<'a> {
+    pub(super) fn new(service: &'a Service, sender: &'a FrameSender, rights: Rights) -> Self {
+        let disk = service.copysets.disk().io.read_list();
+        Self { service, sender, rights, rows: Slab::default(), disk, offered: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Takes a usual read, and returns any other request.
+    pub(super) fn offer(&mut self, call: Call) -> Option<Call> {
+        let (command, mode) = match decode_request_with(&call.frame.meta) {
+            Ok((command, terms))
+                if command.op == ChunkOp::Read && call.frame.payload.is_empty() =>
+            {
+                (command, terms.mode)
+            }
+            _ => return Some(call),
+        };
+
+        match self.check(command, mode) {
+            Ok((place, read)) => {
+                let (buffer, since) = (self.service.buffers.take(place.bytes), Instant::now());
+                let tag = self.rows.insert(Row { call, read, since });
+                self.disk.begin(tag, place, buffer, since);
+                None
+            }
+            Err(why) => {
+                self.service.metrics.declined(why);
+                Some(call)
+            }
+        }
+    }
+
+    fn check(
+        &mut self,
+        command: ChunkCommand,
+        mode: ReadMode,
+    ) -> Result<(FileRange, FastRead), Decline> {
+        let service = self.service;
+        self.offered = self.offered.wrapping_add(1);
+        let is_left_out = self.offered.checked_rem(service.general_read_every) == Some(0);
+        if is_left_out || command.range.length() > READ_BYTES_MAX || self.rows.len() >= ROWS_MAX {
+            return Err(Decline::Limit);
+        }
+
+        self.rights.may_ask(&service.copysets, &command).map_err(|_| Decline::NotReady)?;
+        let copyset = service.copysets.get(command.copyset).ok_or(Decline::NotReady)?;
+        service.admit_tenant(self.rights, &copyset, &command).map_err(|_| Decline::NotReady)?;
+        FastRead::begin(copyset, command, mode)
+    }
+
+    /// Answers the reads that have ended. Ready with one that must start again in the general path,
+    /// or with `None` if the table has just become empty.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Call>> {
+        let mut now = None;
+        while !self.rows.is_empty() {
+            let EndedRead { tag, data } = std::task::ready!(self.disk.poll_ended(cx));
+            let Some(Row { call, read, since }) = self.rows.try_remove(tag) else { continue };
+
+            let answer = read.end(data.as_ref());
+            match answer.and_then(|answer| self.reply(call.frame.request, &answer, data).ok()) {
+                Some(bytes) => {
+                    let took = now.get_or_insert_with(Instant::now).duration_since(since);
+                    self.service.metrics.answered_fast(bytes, took);
+                }
+                None => {
+                    self.service.metrics.declined(Decline::AfterRead);
+                    return Poll::Ready(Some(call));
+                }
+            }
+        }
+        Poll::Ready(None)
+    }
+
+    /// Returns the bytes of the payload.
+    fn reply(
+        &self,
+        request: u64,
+        answer: &FastAnswer<'_>,
+        blocks: AlignedBuffer,
+    ) -> Result<usize, TrySendError> {
+        let (kind, sender) = (Kind::ChunkReply, self.sender);
+        let (reply, range) =
+            (Reply { grant: answer.grant, ..Reply::DONE }, answer.data.bytes.clone());
+
+        if answer.bitmap.is_some() || blocks.as_ref().len() > COPIED_BYTES_MAX {
+            let parts = answer.bitmap.cloned().into_iter().chain([blocks.freeze().slice(range)]);
+            let (meta, payload) = (reply.encode(sender.level()), parts.collect());
+            let frame = Frame { kind, request, meta, payload };
+            let bytes = frame.payload_bytes();
+            return sender.try_send(frame).map(|()| bytes);
+        }
+
+        let (meta, payload) = (&*reply.meta(sender.level()), &blocks.as_ref()[range]);
+        let frame = FrameRef { kind, request, meta, payload, payload_crc: answer.data.crc };
+        let sent = sender.try_send_copy(frame).map(|()| payload.len());
+        self.service.buffers.put(blocks);
+        sent
+    }
+}

@@ -1,0 +1,257 @@
+//! The fast path of a session. A usual read is a row in a table: it has no future, no timer of its
+//! own, and on a plain volume no allocation.
+//!
+//! Called by the gateway, with one table for each link. Only success is handled here; the caller
+//! executes any other read in the general path, which has the retries. Must never know where the
+//! data goes. `fast_is_optional`: each check is a function that the general path calls too.
+//! `bounded`: the gateway limits the number of requests.
+
+use super::clone_layers::one_layer::{OneLayer, Source};
+use super::local_replica::{GrantRequest, LocalRead, READ_LIMIT, SILENCE};
+use super::{ChunkView, Session};
+use crate::encryption::{decrypted, whole_units};
+use crate::retry::{Outcome, Step, judge};
+use crate::span::Span;
+use crate::transport::{Network, Transport, answer_in};
+use bytes::Bytes;
+use slab::Slab;
+use spline_types::{ChunkOp, ChunkserverId};
+use spline_wire::chunk_messages::{ReadMode, RequestTerms};
+use spline_wire::{CallError, PostedCall, Replied, ReplyList};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::{Instant, Sleep};
+
+/// How much longer an overdue read waits. After a pause of this process, its answer may wait to be
+/// read.
+const LAST_WAIT: Duration = Duration::from_millis(1);
+/// The bits of a call's tag that number its row. Those above tell the row's reads apart.
+const ROW_BITS: u32 = 32;
+
+/// A read as its caller has given it.
+#[derive(Clone, Copy, Debug)]
+pub struct FastRead {
+    /// The caller's number for it.
+    pub ticket: usize,
+    /// What it reads.
+    pub span: Span,
+    /// When it began.
+    pub started: Instant,
+}
+
+/// A read that has left the table.
+#[derive(Debug)]
+pub struct EndedRead {
+    /// Which one.
+    pub read: FastRead,
+    /// `None`: it must be [repeated](crate::VolumeClient::repeat).
+    pub data: Option<Bytes>,
+}
+
+/// Whom a read was sent to.
+enum Asked {
+    Leader { server: ChunkserverId, grant_request: Option<GrantRequest> },
+    Follower(LocalRead),
+}
+
+struct Row {
+    read: FastRead,
+    request: OneLayer,
+    asked: Asked,
+    address: SocketAddr,
+    call: PostedCall,
+    tag: u64,
+    /// When the sweep next looks at it.
+    due: Instant,
+    is_overdue: bool,
+}
+
+/// The reads of one task that are under way. They end when it is dropped.
+pub struct FastReads {
+    session: Arc<Session<Transport>>,
+    rows: Slab<Row>,
+    replies: ReplyList,
+    /// Calls so far.
+    calls: u64,
+    /// Reads that have ended without a reply.
+    ended: VecDeque<EndedRead>,
+    /// Ends no later than any row is due.
+    sweep: Pin<Box<Sleep>>,
+}
+
+impl FastReads {
+    pub(crate) fn new(session: Arc<Session<Transport>>) -> Self {
+        let (rows, replies, ended) = Default::default();
+        let sweep = Box::pin(tokio::time::sleep(Duration::ZERO));
+        Self { session, rows, replies, calls: 0, ended, sweep }
+    }
+
+    /// Begins a read, if one request over a live connection will probably answer it. The caller
+    /// then polls [`Self::poll_next`].
+    pub fn try_read(&mut self, read: FastRead) -> bool {
+        self.begin(read).is_some()
+    }
+
+    fn begin(&mut self, read: FastRead) -> Option<()> {
+        let (session, mut span) = (&*self.session, read.span);
+        if span.op != ChunkOp::Read || session.fence.is_shut() {
+            return None;
+        }
+        if session.key.is_some() {
+            span.range = whole_units(span.range);
+        }
+        let request = match session.source_of(span)? {
+            Source::Copyset(request) => request,
+            Source::Memory(stored) => {
+                self.ended.push_back(self.finish(read, Some(stored)));
+                return Some(());
+            }
+        };
+
+        let OneLayer { span, aim, .. } = request;
+        let (asked, address, terms) = self.choose(&span, aim)?;
+        self.calls += 1;
+        let tag = self.calls << ROW_BITS | self.rows.vacant_key() as u64;
+        let command = session.read_command(&span, aim);
+        let call = session.network.post(address, &command, terms, &self.replies, tag)?;
+
+        let due = match asked {
+            Asked::Follower(_) => read.started + SILENCE,
+            Asked::Leader { .. } => {
+                let deadline = read.started + session.config.attempt_timeout;
+                session.give_up_at(read.started).map_or(deadline, |end| end.min(deadline))
+            }
+        };
+        if due < self.sweep.deadline() {
+            self.sweep.as_mut().reset(due);
+        }
+        session.metrics.inflight.inc();
+        self.rows.insert(Row { read, request, asked, address, call, tag, due, is_overdue: false });
+        Some(())
+    }
+
+    fn choose(&self, span: &Span, aim: ChunkView) -> Option<(Asked, SocketAddr, RequestTerms)> {
+        let session = &*self.session;
+        if let Some(local) = session.begin_local_read(span, aim) {
+            let (address, terms) = (local.replica.address, local.terms);
+            return Some((Asked::Follower(local), address, terms));
+        }
+
+        let (server, address) = session.routes.target(span.copyset, &[])?;
+        let grant_request = session.grant_request(span, aim);
+        let terms = RequestTerms {
+            mode: grant_request.as_ref().map_or(ReadMode::Leader, |request| request.mode),
+            ended: session.ended.filter(|_| matches!(aim, ChunkView::Session { .. })),
+            ..RequestTerms::default()
+        };
+        let asked = Asked::Leader { server, grant_request };
+        (!session.network.is_banned(server)).then_some((asked, address, terms))
+    }
+
+    /// The next read that has ended. Pending, and never woken, while there is none under way.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<EndedRead> {
+        loop {
+            if let Some(ended) = self.ended.pop_front() {
+                return Poll::Ready(ended);
+            }
+            if self.rows.is_empty() {
+                return Poll::Pending;
+            }
+
+            if let Poll::Ready(Replied { tag, reply }) = self.replies.poll_next(cx) {
+                let number = tag as u32 as usize;
+                // The sweep may have ended the read, and another may have its row.
+                if self.rows.get(number).is_some_and(|row| row.tag == tag) {
+                    let row = self.rows.remove(number);
+                    let outcome = reply.and_then(|frame| answer_in(frame, row.address));
+                    let ended = self.end(&row, outcome);
+                    row.call.end();
+                    return Poll::Ready(ended);
+                }
+            } else {
+                std::task::ready!(self.sweep.as_mut().poll(cx));
+                self.sweep(Instant::now());
+            }
+        }
+    }
+
+    /// Ends the reads whose time is over.
+    fn sweep(&mut self, now: Instant) {
+        let mut expired = Vec::new();
+        for (number, row) in self.rows.iter_mut().filter(|(_, row)| row.due <= now) {
+            let has_time = now < row.read.started + READ_LIMIT;
+            if let Asked::Follower(local) = &mut row.asked
+                && has_time
+                && self.session.is_answering(&row.request.span, local)
+            {
+                (row.due, row.is_overdue) = (now + SILENCE, false);
+            } else if std::mem::replace(&mut row.is_overdue, true) {
+                expired.push(number);
+            } else {
+                row.due = now + LAST_WAIT;
+            }
+        }
+
+        for number in expired {
+            let row = self.rows.remove(number);
+            self.ended.push_back(self.end(&row, Err(CallError::Deadline)));
+        }
+        if let Some(due) = self.rows.iter().map(|(_, row)| row.due).min() {
+            self.sweep.as_mut().reset(due);
+        }
+    }
+
+    fn end(&self, Row { read, request, asked, .. }: &Row, outcome: Outcome) -> EndedRead {
+        let (session, span) = (&*self.session, &request.span);
+        session.metrics.inflight.dec();
+
+        let body = match asked {
+            Asked::Follower(local) => session.end_local_read(span, local, outcome),
+            Asked::Leader { server, grant_request } => {
+                match judge(span.op, session.heed(span, *server, outcome, grant_request.as_ref()))
+                    .step
+                {
+                    Step::Finish(result) => result.ok(),
+                    Step::Later { .. } => None,
+                    Step::Elsewhere { reason, leader_hint } => {
+                        session.metrics.retried(reason);
+                        session.turn_from(span.copyset, *server, leader_hint);
+                        None
+                    }
+                }
+            }
+        };
+        if body.is_some() {
+            session.metrics.answered(span.op, read.started.elapsed());
+        }
+
+        let is_from_leader = matches!(asked, Asked::Leader { .. });
+        self.finish(*read, body.and_then(|body| session.data_in(request, body, is_from_leader)))
+    }
+
+    /// Makes the answer from the data as chunkservers have it.
+    fn finish(&self, read: FastRead, stored: Option<Bytes>) -> EndedRead {
+        let (session, span) = (&*self.session, read.span);
+        let stored = stored.filter(|_| !session.fence.is_shut() && !session.eras.may_hold());
+        let data = match &session.key {
+            Some(key) => {
+                stored.and_then(|it| decrypted(key, span.chunk.index, span.range, &it).ok())
+            }
+            None => stored,
+        };
+
+        let metrics = &session.metrics;
+        if data.is_some() { &metrics.fast_reads } else { &metrics.repeated_reads }.inc();
+        EndedRead { read, data }
+    }
+}
+
+impl Drop for FastReads {
+    fn drop(&mut self) {
+        self.session.metrics.inflight.dec_by(self.rows.len() as i64);
+    }
+}
