@@ -4,6 +4,7 @@
 
 use anyhow::ensure;
 use rustix::fs::FsWord;
+use spline_fault::tls_cluster::{self, Keys};
 use spline_harness::{Cluster, Shape, binaries};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -20,6 +21,8 @@ pub struct Build {
     pub(crate) dir: Option<PathBuf>,
     /// Number of copysets; `None`: the build's default.
     pub(crate) copysets: Option<u32>,
+    /// Whether its processes are hosts of their own, which speak TLS.
+    pub(crate) has_tls: bool,
 }
 
 impl FromStr for Build {
@@ -35,14 +38,19 @@ impl FromStr for Build {
         };
 
         let dir = Path::new(dir).canonicalize().map_err(|error| format!("{error}: dir={dir}"))?;
-        Ok(Self { name: name.into(), dir: Some(dir), copysets })
+        Ok(Self { name: name.into(), dir: Some(dir), copysets, has_tls: false })
     }
 }
 
 impl Build {
     /// The build that the benchmark belongs to.
     pub fn own(copysets: Option<u32>) -> Self {
-        Self { name: "Spline".into(), dir: None, copysets }
+        Self { name: "Spline".into(), dir: None, copysets, has_tls: false }
+    }
+
+    /// The same build with TLS on all connections.
+    pub fn with_tls(&self) -> Self {
+        Self { name: format!("{} with TLS", self.name), has_tls: true, ..self.clone() }
     }
 
     /// The path of one of its programs.
@@ -52,16 +60,26 @@ impl Build {
 
     /// Starts a cluster on loopback, at the newest level that the build knows.
     pub(crate) fn start(&self) -> anyhow::Result<Cluster> {
-        ensure_real_disk()?;
+        Cluster::start_as(&self.shape()?)?.upgraded()
+    }
 
-        let shape = Shape {
+    /// The same, with TLS if the build asks for it. The keys must outlive the cluster.
+    pub(crate) fn start_with_keys(&self) -> anyhow::Result<(Cluster, Option<Keys>)> {
+        if !self.has_tls {
+            return Ok((self.start()?, None));
+        }
+        tls_cluster::start_as(self.shape()?).map(|(cluster, keys)| (cluster, Some(keys)))
+    }
+
+    fn shape(&self) -> anyhow::Result<Shape> {
+        ensure_real_disk()?;
+        Ok(Shape {
             default_settings: true,
             copysets: self.copysets,
             build: self.dir.clone(),
             command: Some(self.program("spline")?),
             ..Shape::default()
-        };
-        Cluster::start_as(&shape)?.upgraded()
+        })
     }
 }
 
@@ -82,7 +100,12 @@ mod tests {
 
     #[test]
     fn a_build_is_a_name_and_a_directory() {
-        let build = |copysets| Build { name: "old".into(), dir: Some("/".into()), copysets };
+        let build = |copysets| Build {
+            name: "old".into(),
+            dir: Some("/".into()),
+            copysets,
+            has_tls: false,
+        };
         assert_eq!("old=/".parse(), Ok(build(None)));
         assert_eq!("old=/,copysets=12".parse(), Ok(build(Some(12))));
 

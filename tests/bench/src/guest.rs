@@ -85,7 +85,7 @@ pub(crate) fn run_many(
 /// Those of the device, and the first failed request.
 pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
     const BLOCK: usize = 1 << 20;
-    let mut disk = VirtioDisk::open(socket, options(BLOCK))?;
+    let mut disk = VirtioDisk::open_sealed(socket, options(BLOCK))?;
     let slot = disk.buffer(0, &[BLOCK])?;
     let mut data = vec![0; BLOCK];
     StdRng::seed_from_u64(0xf111).fill(&mut data[..]);
@@ -103,7 +103,7 @@ pub fn write_whole(socket: &Path, bytes: u64) -> anyhow::Result<()> {
 /// Those of the device.
 pub fn first_read_us(socket: &Path) -> anyhow::Result<f64> {
     let begun = Instant::now();
-    let mut disk = VirtioDisk::open(socket, options(4096))?;
+    let mut disk = VirtioDisk::open_sealed(socket, options(4096))?;
     let slot = disk.buffer(0, &[4096])?;
     disk.read(0, 0, &slot, 0);
     wait_for_success(&mut disk)?;
@@ -115,7 +115,7 @@ pub fn first_read_us(socket: &Path) -> anyhow::Result<f64> {
 /// # Errors
 /// Those of the device.
 pub fn idle(socket: &Path) -> anyhow::Result<VirtioDisk> {
-    let mut disk = VirtioDisk::open(socket, options(4096))?;
+    let mut disk = VirtioDisk::open_sealed(socket, options(4096))?;
     let slot = disk.buffer(0, &[4096])?;
     disk.read(0, 0, &slot, 0);
     disk.reap(0, 1, PATIENCE, &mut Vec::new())?;
@@ -159,7 +159,7 @@ impl Load {
         seed: u64,
     ) -> anyhow::Result<Self> {
         let (block, depth) = (workload.block_bytes as usize, workload.depth as usize);
-        let disk = VirtioDisk::open(socket, options(block * depth))?;
+        let disk = VirtioDisk::open_sealed(socket, options(block * depth))?;
         let blocks = span_bytes.min(disk.properties().size) / block as u64;
         ensure!(blocks > 0, "the span holds no block: span={span_bytes} block={block}");
 

@@ -67,9 +67,9 @@ struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]
     rounds: u32,
-    /// Seconds of one run.
-    #[arg(long, default_value_t = 5)]
-    seconds: u32,
+    /// Seconds of one run [default: 10 in the part replicated, otherwise 5]
+    #[arg(long)]
+    seconds: Option<u32>,
     /// Size of the used part of each volume. It is filled with data before the first round.
     /// The workloads with many volumes and the part clones have sizes of their own
     #[arg(long, default_value_t = 1 << 30)]
@@ -102,6 +102,9 @@ struct Args {
     /// Leave Ceph out of the parts replicated and snapshots, and both peers out of the part files
     #[arg(long)]
     no_ceph: bool,
+    /// Leave the cluster with TLS out of the part replicated
+    #[arg(long)]
+    no_tls: bool,
     /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the
     /// directory with its programs. It gets a cluster of its own. May be given several times
     #[arg(long = "build", value_name = "NAME=DIR[,copysets=N]")]
@@ -190,15 +193,26 @@ impl Client {
 
     fn run(self, target: &Target, workload: &Workload, args: &Args) -> anyhow::Result<Measurement> {
         match self {
-            Self::Fio => fio::run(&target.uri, workload, args.span, args.seconds),
+            Self::Fio => fio::run(&target.uri, workload, args.span, args.seconds()),
             Self::Own if target.is_vhost => {
-                guest::run(&target.socket, workload, args.span, args.seconds)
+                guest::run(&target.socket, workload, args.span, args.seconds())
             }
             Self::Own => {
-                load::run(&target.socket, &target.export, workload, args.span, args.seconds)
+                load::run(&target.socket, &target.export, workload, args.span, args.seconds())
             }
         }
         .with_context(|| format!("{} by {} on {}", workload.name, self.name(), target.name))
+    }
+}
+
+/// Length of a run. Shorter ones differ too much between clusters that take turns.
+const REPLICATED_SECONDS: u32 = 10;
+/// The same in other parts.
+const SECONDS: u32 = 5;
+
+impl Args {
+    fn seconds(&self) -> u32 {
+        self.seconds.unwrap_or(SECONDS)
     }
 }
 
@@ -223,7 +237,8 @@ fn main() -> anyhow::Result<()> {
 
 /// The section of one of [`PARTS`].
 fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
-    let Args { rounds, seconds, span, ref workload, .. } = *args;
+    let Args { rounds, span, ref workload, .. } = *args;
+    let seconds = args.seconds();
     let run = replicated::Run { rounds: rounds as usize, seconds, span };
     let watched = Duration::from_secs(seconds.into());
     let own = Build::own(args.copysets);
@@ -231,9 +246,12 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
 
     match part {
         "replicated" => {
+            let secure = (!args.no_tls).then(|| own.with_tls());
+            let builds = Vec::from_iter(args.builds.iter().cloned().chain(secure).chain([own]));
             let lineup =
                 replicated::Lineup { peers: &args.peers, has_ceph: !args.no_ceph, builds: &builds };
-            replicated::section(workload, &lineup, &run)
+            let seconds = args.seconds.unwrap_or(REPLICATED_SECONDS);
+            replicated::section(workload, &lineup, &replicated::Run { seconds, ..run })
         }
         "hosts" => hosts::section(workload, &builds, &run),
         "clones" => replicated::clones::section(&builds, &run),

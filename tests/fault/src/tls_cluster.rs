@@ -75,15 +75,22 @@ pub fn start(copysets: Option<u32>) -> anyhow::Result<(Cluster, Keys)> {
 ///
 /// # Errors
 /// As there.
-pub fn start_with(copysets: Option<u32>, more: &str) -> anyhow::Result<(Cluster, Keys)> {
+pub fn start_with(copysets: Option<u32>, more: &'static str) -> anyhow::Result<(Cluster, Keys)> {
+    start_as(Shape { copysets, mds_config: more, ..Shape::default() })
+}
+
+/// The same in any shape without lines for the chunkservers and the gateway.
+///
+/// # Errors
+/// As there.
+pub fn start_as(shape: Shape) -> anyhow::Result<(Cluster, Keys)> {
     let keys = Keys(spline_harness::tempdir()?);
     let [first, unjoined] = [FIRST, "unjoined"].map(|host| &*keys.config(host).leak());
     let shape = Shape {
-        copysets,
-        mds_config: format!("{first}{more}").leak(),
+        mds_config: format!("{first}{}", shape.mds_config).leak(),
         chunkserver_config: unjoined,
         gateway_config: unjoined,
-        ..Shape::default()
+        ..shape
     };
     let mut cluster = Cluster::start_as(&shape)?.upgraded()?;
 

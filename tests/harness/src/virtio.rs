@@ -6,8 +6,10 @@
 
 use anyhow::{Context, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags, iovec};
+use spline_link::SharedMemory;
 use std::fs::File;
 use std::mem::MaybeUninit;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
@@ -71,6 +73,8 @@ pub struct VirtioDisk {
     queues: Vec<Blkioq>,
     device: Blkio,
     region: MemoryRegion,
+    /// The region's mapping, unless the device owns that.
+    _sealed: Option<SharedMemory>,
     memory: File,
     properties: DiskProperties,
 }
@@ -87,6 +91,22 @@ impl VirtioDisk {
     /// # Errors
     /// If the device or the driver refuses an option.
     pub fn open(socket: &Path, options: OpenOptions) -> anyhow::Result<Self> {
+        Self::open_with(socket, options, None)
+    }
+
+    /// The same with memory that is sealed against shrinking, as QEMU's is.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn open_sealed(socket: &Path, options: OpenOptions) -> anyhow::Result<Self> {
+        Self::open_with(socket, options, Some(SharedMemory::create("guest", options.memory)?))
+    }
+
+    fn open_with(
+        socket: &Path,
+        options: OpenOptions,
+        sealed: Option<SharedMemory>,
+    ) -> anyhow::Result<Self> {
         let mut device = Blkio::new("virtio-blk-vhost-user")?;
         device.set_str("path", &socket.to_string_lossy())?;
         device.set_bool("read-only", options.read_only)?;
@@ -109,12 +129,19 @@ impl VirtioDisk {
         device.set_i32("queue-size", i32::from(options.queue_size))?;
         let queues = device.start()?.queues;
 
-        let region = device.alloc_mem_region(options.memory)?;
+        let region = match &sealed {
+            Some(memory) => {
+                let (len, fd) = (memory.length(), memory.fd().as_raw_fd());
+                let addr = memory.pointer(0, len).context("no memory")? as usize;
+                MemoryRegion { addr, iova: 0, len, fd, fd_offset: 0, flags: 0 }
+            }
+            None => device.alloc_mem_region(options.memory)?,
+        };
         device.map_mem_region(&region)?;
         // Open the same memory as a file.
         let memory =
             File::options().read(true).write(true).open(format!("/proc/self/fd/{}", region.fd))?;
-        Ok(Self { queues, device, region, memory, properties })
+        Ok(Self { queues, device, region, _sealed: sealed, memory, properties })
     }
 
     /// The properties that the device reported.

@@ -48,6 +48,11 @@ impl Side {
 
     /// Its system, ready for [`System::run`].
     pub(super) fn prepare<'a>(&self, systems: &'a mut [System]) -> anyhow::Result<&'a System> {
+        for (at, system) in systems.iter_mut().enumerate() {
+            if let System::Ours(volumes) = system {
+                volumes.scrub(at == self.system)?;
+            }
+        }
         if let System::Ours(volumes) = &mut systems[self.system] {
             volumes.export(self.frontend)?;
         }

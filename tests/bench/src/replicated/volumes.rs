@@ -8,6 +8,7 @@ use crate::fio::{self, Job, Length, Measurement, Workload};
 use crate::guest;
 use crate::opener::Opener;
 use anyhow::{Context, ensure};
+use spline_fault::tls_cluster::Keys;
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Cluster, Export, VhostExport};
@@ -19,6 +20,9 @@ use std::time::Duration;
 const SETTLING: Duration = Duration::from_millis(500);
 /// The volume whose segments occupy all copysets.
 const FILLER: &str = "filler";
+/// The default of a chunkserver's `scrub_rate`.
+const USUAL_SCRUB_RATE: &str = "8M";
+const IDLE_SCRUB_RATE: &str = "16K";
 
 /// How clients reach the volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,14 +43,17 @@ pub(super) struct Volumes {
     pub(super) copysets: BTreeSet<u32>,
     nbd: Vec<Export>,
     guests: Vec<VhostExport>,
+    /// Whether the scrub runs at its usual rate.
+    scrubs: bool,
     pub(super) cluster: Cluster,
+    _keys: Option<Keys>,
 }
 
 impl Volumes {
     /// Starts a cluster with `count` empty volumes, exported over NBD. The first is named
     /// `bench`.
     pub(super) fn create(build: &Build, count: usize, bytes: u64) -> anyhow::Result<Self> {
-        let cluster = build.start()?;
+        let (cluster, _keys) = build.start_with_keys()?;
         let level = cluster.spline(&["cluster", "upgrade"])?["level"].as_u64();
         let level = u32::try_from(level.context("the cluster has no level")?)?;
         occupy_copysets(&cluster, level)?;
@@ -64,8 +71,9 @@ impl Volumes {
         }
 
         let build = build.name.clone();
+        let (nbd, guests) = Default::default();
         let mut volumes =
-            Self { build, names, copysets, nbd: Vec::new(), guests: Vec::new(), cluster };
+            Self { build, names, copysets, nbd, guests, scrubs: true, cluster, _keys };
         volumes.export(Frontend::Nbd)?;
         Ok(volumes)
     }
@@ -91,6 +99,16 @@ impl Volumes {
         }
 
         std::thread::sleep(SETTLING);
+        Ok(())
+    }
+
+    /// Has the scrub run at its usual rate, or all but stops it. A system that waits for its turn
+    /// must not take the disk and the processors from the one that is measured.
+    pub(super) fn scrub(&mut self, scrubs: bool) -> anyhow::Result<()> {
+        if std::mem::replace(&mut self.scrubs, scrubs) != scrubs {
+            let rate = if scrubs { USUAL_SCRUB_RATE } else { IDLE_SCRUB_RATE };
+            self.cluster.spline(&["cluster", "scrub", "--rate", rate, "--no-wait"])?;
+        }
         Ok(())
     }
 
