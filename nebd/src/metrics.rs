@@ -314,3 +314,24 @@ impl Metrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_types::BlockOp;
+
+    #[test]
+    fn reported_latencies_keep_their_classes_and_their_sum() {
+        let count = |latencies: &mut dyn Iterator<Item = Duration>| {
+            let mut counts = LoanCounters::default();
+            latencies.for_each(|took| counts.add(BlockOp::Read, 0, took, None));
+            counts.ops.into_iter().max_by_key(|it| it.nanoseconds).expect("has reads")
+        };
+        let reported = count(&mut [70, 90, 410, 3000].map(Duration::from_micros).into_iter());
+        let spread = latencies(&reported).flat_map(|(took, n)| (0..n).map(move |_| took));
+        let again = count(&mut { spread });
+
+        assert_eq!(again.latencies, reported.latencies);
+        assert!(again.nanoseconds.abs_diff(reported.nanoseconds) < 10);
+    }
+}

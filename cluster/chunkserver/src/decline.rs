@@ -15,7 +15,7 @@ pub enum Decline {
     NotLoaded,
     /// The blocks of a snapshot are worth caching.
     Cached,
-    /// A check after the read has failed, or the reply finds no room.
+    /// A check after the read has failed.
     AfterRead,
 }
 

@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, Outcome, Served};
 use crate::replica::registry::Copysets;
 use bytes::Bytes;
-use fast_reads::{Call, FastReads, SpareBuffers};
+use fast_reads::{Call, FastReads, Left, SpareBuffers};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rejected_peers::RejectedPeers;
 use rights::{ROLES, Rights};
@@ -158,7 +158,7 @@ impl Service {
         let mut receiver = self.budgets.meter(peer.tenant(), &sender, receiver);
         let mut running = FuturesUnordered::new();
         let mut fast = FastReads::new(self, &sender, rights);
-        let general = |call| self.chunk_request(call, &sender, &peer, rights);
+        let general = |left| self.chunk_request(left, &sender, &peer, rights);
         let mut stopped = std::pin::pin!(self.stop.cancelled());
         let mut withdrawn = std::pin::pin!(self.copysets.host().withdrawn());
         let ended = loop {
@@ -166,8 +166,8 @@ impl Service {
                 biased;
                 () = &mut stopped => break Ok(()),
                 Some(()) = running.next() => continue,
-                declined = poll_fn(|cx| fast.poll(cx)), if !fast.is_empty() => {
-                    running.extend(declined.map(general));
+                left = poll_fn(|cx| fast.poll(cx)), if !fast.is_empty() => {
+                    running.extend(left.map(general));
                     continue;
                 }
                 () = &mut withdrawn => {
@@ -230,20 +230,21 @@ impl Service {
 
         // A change that was proposed must keep its reserved space until it is applied.
         drop(receiver);
-        while running.next().await.is_some() {}
-        while let Some(declined) = poll_fn(|cx| fast.poll(cx)).await {
-            general(declined).await;
-        }
+        let reads = async {
+            while let Some(left) = poll_fn(|cx| fast.poll(cx)).await {
+                general(left).await;
+            }
+        };
+        tokio::join!(reads, running.count());
         ended
     }
 
-    async fn chunk_request(
-        &self,
-        Call { frame, charge }: Call,
-        sender: &FrameSender,
-        peer: &Peer,
-        rights: Rights,
-    ) {
+    async fn chunk_request(&self, left: Left, sender: &FrameSender, peer: &Peer, rights: Rights) {
+        let Call { frame, charge } = match left {
+            Left::Call(call) => call,
+            Left::Reply(reply, charge) => return charge.reply(sender, reply).await,
+        };
+
         let request = frame.request;
         let (reply, payload) = self.answer(frame, peer, rights).await;
         self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);

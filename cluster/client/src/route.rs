@@ -114,10 +114,15 @@ impl Table {
     }
 
     /// Returns a member on this host that is not avoided, if the leader is known and on another.
-    pub(crate) fn local_replica(&self, copyset: CopysetId, now: Instant) -> Option<LocalReplica> {
+    pub(crate) fn local_replica(
+        &self,
+        copyset: CopysetId,
+        now: impl FnOnce() -> Instant,
+    ) -> Option<LocalReplica> {
         let route = self.copysets.get(&copyset).filter(|_| copyset != CopysetId::WORKERS)?;
         route.leader.filter(|leader| !self.local.contains_key(leader))?;
 
+        let now = now();
         route.members.iter().find_map(|&server| {
             let local = self.local.get(&server).filter(|it| it.avoided_until <= Some(now))?;
             let answers = local.answers.load(Ordering::Relaxed);
@@ -184,7 +189,7 @@ impl Routes {
 
     /// See [`Table::local_replica`].
     pub(crate) fn local_replica(&self, copyset: CopysetId) -> Option<LocalReplica> {
-        self.table.read().local_replica(copyset, Instant::now())
+        self.table.read().local_replica(copyset, Instant::now)
     }
 
     /// Counts a read that a follower on this host has answered.

@@ -10,7 +10,7 @@ use crate::recovery_report::RecoveryReport;
 use crate::retry::Backoff;
 use crate::span::{Span, SpanAnswer};
 use crate::transport::Transport;
-use crate::volume::fast_reads::{FastRead, FastReads};
+use crate::volume::fast_reads::{EndedRead, FastReads};
 use crate::volume::{SLOW, Session, Unsynced, Writers, passed, until};
 use bytes::Bytes;
 use spline_types::space::SpacePriority;
@@ -113,9 +113,8 @@ impl VolumeClient {
     ///
     /// # Errors
     /// As [`VolumeClient::execute`].
-    pub async fn repeat(&self, read: FastRead) -> Result<Bytes, Fault> {
-        let (started, priority) = (Some(read.started), SpacePriority::Guest);
-        self.session.execute_since(started, priority, read.span, Vec::new()).await?.into_data()
+    pub async fn repeat(&self, read: EndedRead) -> Result<Bytes, Fault> {
+        self.session.repeat(read).await
     }
 
     /// Lets the metadata server cut the volume, until the session ends. Called once, when no older

@@ -28,6 +28,8 @@ pub struct EndedRead {
     pub tag: usize,
     /// It has fewer bytes than were asked for if the read has failed.
     pub data: AlignedBuffer,
+    /// The disk has reported an error.
+    pub has_failed: bool,
 }
 
 /// The reads of one task. The task limits their number (`bounded`).
@@ -57,6 +59,7 @@ impl ReadList {
         self.ended.poll_recv(cx).map(|ended| {
             let ended = ended.expect("the list has a sender itself");
             self.queue.metrics.read_bytes.inc_by(ended.data.as_ref().len() as u64);
+            self.queue.metrics.errors.inc_by(ended.has_failed.into());
             ended
         })
     }
@@ -69,20 +72,20 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn report(mut self, data: AlignedBuffer) {
-        self.send(data);
+    pub(crate) fn report(mut self, data: AlignedBuffer, has_failed: bool) {
+        self.send(data, has_failed);
     }
 
-    fn send(&mut self, data: AlignedBuffer) {
+    fn send(&mut self, data: AlignedBuffer, has_failed: bool) {
         if let Some(list) = self.list.take() {
             // The task may have ended.
-            let _ = list.send(EndedRead { tag: self.tag, data });
+            let _ = list.send(EndedRead { tag: self.tag, data, has_failed });
         }
     }
 }
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        self.send(AlignedBuffer::default());
+        self.send(AlignedBuffer::default(), false);
     }
 }

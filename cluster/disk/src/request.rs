@@ -62,7 +62,7 @@ impl Request {
         match self.done {
             // The caller may have stopped waiting.
             Done::Caller(caller) => drop(caller.send((result, buffer))),
-            Done::List(reporter) => reporter.report(buffer),
+            Done::List(reporter) => reporter.report(buffer, result.is_err()),
         }
     }
 }

@@ -36,6 +36,7 @@ use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use borrowed_queue::{BorrowedQueue, Fetched, Unusual};
 use borrowed_queues::{BorrowedQueues, Progress, Reason};
+use call_eventfd::CallEventfd;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -148,6 +149,10 @@ impl RingLink {
             self.return_queues();
             membership.drop_queues();
         }
+        if matches!(ending, Ending::Gone) && self.takes_queues && self.ring.offers_queues() {
+            // nebd may wait for this to take its queues back, and running requests may take long.
+            let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Write);
+        }
 
         if let Ending::Frozen(freeze) = ending {
             self.freeze(freeze).await;
@@ -167,7 +172,7 @@ impl RingLink {
     }
 
     async fn serve_until_ending(&mut self, membership: &mut Membership) -> Ending {
-        if self.takes_queues && self.ring.offers_queues() {
+        if self.takes_queues && self.ring.offers_queues() && CallEventfd::is_possible() {
             self.control.push(Message::QueuesWanted);
         }
         loop {

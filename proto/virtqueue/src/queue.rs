@@ -212,7 +212,8 @@ impl Queue {
         debug_assert_eq!(self.open, 0, "requests of this process would be fetched again");
         self.used = self.rings.used.load_u16(2, Ordering::Acquire);
         self.published = self.used;
-        self.listening = true;
+        // The process before may have told the guest to send no notifications.
+        self.listening = false;
         if let Some(record) = &mut self.record {
             if record.recover(self.used, &mut self.orphans)? == Recovered::Known {
                 self.next_available = self.used.wrapping_add(self.orphans.len() as u16);
@@ -344,6 +345,10 @@ impl Queue {
         let at = 4 + 2 * usize::from(next % size);
         let head = self.rings.available.load_u16(at, Ordering::Relaxed);
         self.walk(head, chain)?;
+        // Vanished memory reads as zeros, which look like a chain.
+        if self.memory.is_damaged() {
+            return Err(QueueError::Truncated);
+        }
         if let Some(record) = &mut self.record {
             record.fetched(head);
         }

@@ -53,6 +53,8 @@ pub struct Machine {
     pub suite: Suite,
     /// Its memory.
     pub memory_kib: u64,
+    /// Whether that consists of huge pages, which the host must have.
+    pub has_huge_pages: bool,
     /// Further arguments of QEMU.
     pub more: Vec<String>,
 }
@@ -88,6 +90,7 @@ impl Machine {
             boots: BootSource::Script,
             suite: Suite::Bookworm,
             memory_kib: 512 << 10,
+            has_huge_pages: false,
             more: Vec::new(),
         }
     }
@@ -136,6 +139,7 @@ impl Guest {
         command.env("SPLINE_GUEST_SUITE", suite);
         command.args(["--timeout", LIFE_SECONDS, "--cpus", &machine.cpus.to_string()]);
         command.arg(format!("--memory={}K", machine.memory_kib));
+        command.args(machine.has_huge_pages.then_some("--huge-pages"));
         command.args(machine.more.iter().map(|argument| format!("--qemu-argument={argument}")));
         command.arg("--serial").arg(&console).arg("--qmp").arg(&qmp);
 

@@ -7,6 +7,7 @@ use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Signal, WaitOptions, getpid, kill_process, pidfd_getfd,
     pidfd_open, set_child_subreaper, waitpid,
 };
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::net::Shutdown;
@@ -29,7 +30,7 @@ pub struct Process {
     binary: PathBuf,
     arguments: Vec<OsString>,
     log: PathBuf,
-    plays_next_build: bool,
+    variables: BTreeMap<&'static str, &'static str>,
     running: Option<Running>,
 }
 
@@ -71,7 +72,7 @@ impl Process {
             binary,
             arguments,
             log,
-            plays_next_build: false,
+            variables: BTreeMap::new(),
             running: None,
         }
     }
@@ -80,7 +81,9 @@ impl Process {
     /// cluster's next level, and one more version of each format. Not possible with optimised
     /// builds.
     pub fn play_next_build(&mut self, is_next: bool) {
-        self.plays_next_build = is_next;
+        const NEXT_BUILD: &str = "SPLINE_NEXT_BUILD";
+        self.variables.remove(NEXT_BUILD);
+        self.variables.extend(is_next.then_some((NEXT_BUILD, "1")));
     }
 
     /// From the next start on, runs the binary of the same name in the directory `build`.
@@ -98,6 +101,11 @@ impl Process {
     /// Adds arguments, which apply from the next start on.
     pub fn add_arguments(&mut self, arguments: &[&str]) {
         self.arguments.extend(arguments.iter().map(OsString::from));
+    }
+
+    /// Sets a variable of its environment, from the next start on.
+    pub fn set_variable(&mut self, name: &'static str, value: &'static str) {
+        self.variables.insert(name, value);
     }
 
     /// Its name in logs and messages.
@@ -121,9 +129,7 @@ impl Process {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = self.command();
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        if self.plays_next_build {
-            command.env("SPLINE_NEXT_BUILD", "1");
-        }
+        command.envs(&self.variables);
         let child = command
             .spawn()
             .with_context(|| format!("can not start: binary={}", self.binary.display()))?;

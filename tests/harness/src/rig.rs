@@ -22,6 +22,7 @@ pub struct PendingUpgrade(JoinHandle<anyhow::Result<Value>>);
 
 /// A gateway, with a cluster or without.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a test has one")]
 pub enum Rig {
     /// A gateway that serves files, or images of Ceph, and its directory.
     File {

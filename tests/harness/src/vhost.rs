@@ -132,6 +132,15 @@ impl VhostExport {
         self.wait_until_serving()
     }
 
+    /// Restarts nebd so that it lends each used queue to the gateway and recalls it, every 10 ms.
+    ///
+    /// # Errors
+    /// Why it does not serve.
+    pub fn recalling(mut self) -> anyhow::Result<Self> {
+        self.nebd.set_variable("SPLINE_TEST_LOAN_MS", "10");
+        self.restart().map(|()| self)
+    }
+
     /// Waits until front-ends can connect.
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags, iovec};
-use spline_link::SharedMemory;
+use spline_link::shared_memory::SharedMemory;
 use std::fs::File;
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;

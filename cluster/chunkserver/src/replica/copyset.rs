@@ -5,7 +5,7 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
-pub(crate) mod fast_read;
+pub mod fast_read;
 mod freeing;
 mod local_reads;
 pub mod reads;

@@ -33,6 +33,14 @@ pub(super) struct Call {
     pub charge: Charge,
 }
 
+/// What is left to a future.
+pub(super) enum Left {
+    /// A request for the general path.
+    Call(Call),
+    /// A reply that must wait for room.
+    Reply(Frame, Charge),
+}
+
 /// Buffers that reads have used, for all connections of a server.
 #[derive(Default)]
 pub(crate) struct SpareBuffers(Mutex<Vec<AlignedBuffer>>);
@@ -82,14 +90,14 @@ impl<'a> FastReads<'a> {
     }
 
     /// Takes a usual read, and returns any other request.
-    pub(super) fn offer(&mut self, call: Call) -> Option<Call> {
+    pub(super) fn offer(&mut self, call: Call) -> Option<Left> {
         let (command, mode) = match decode_request_with(&call.frame.meta) {
             Ok((command, terms))
                 if command.op == ChunkOp::Read && call.frame.payload.is_empty() =>
             {
                 (command, terms.mode)
             }
-            _ => return Some(call),
+            _ => return Some(Left::Call(call)),
         };
 
         match self.check(command, mode) {
@@ -101,7 +109,7 @@ impl<'a> FastReads<'a> {
             }
             Err(why) => {
                 self.service.metrics.declined(why);
-                Some(call)
+                Some(Left::Call(call))
             }
         }
     }
@@ -124,52 +132,46 @@ impl<'a> FastReads<'a> {
         FastRead::begin(copyset, command, mode)
     }
 
-    /// Answers the reads that have ended. Ready with one that must start again in the general path,
-    /// or with `None` if the table has just become empty.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Call>> {
-        let mut now = None;
+    /// Answers the reads that have ended. Ready with one that can not be answered at once, or with
+    /// `None` if the table has just become empty.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Left>> {
+        let (metrics, mut now) = (&self.service.metrics, None);
         while !self.rows.is_empty() {
-            let EndedRead { tag, data } = std::task::ready!(self.disk.poll_ended(cx));
+            let EndedRead { tag, data, .. } = std::task::ready!(self.disk.poll_ended(cx));
             let Some(Row { call, read, since }) = self.rows.try_remove(tag) else { continue };
+            let Some(answer) = read.end(data.as_ref()) else {
+                metrics.declined(Decline::AfterRead);
+                return Poll::Ready(Some(Left::Call(call)));
+            };
 
-            let answer = read.end(data.as_ref());
-            match answer.and_then(|answer| self.reply(call.frame.request, &answer, data).ok()) {
-                Some(bytes) => {
-                    let took = now.get_or_insert_with(Instant::now).duration_since(since);
-                    self.service.metrics.answered_fast(bytes, took);
-                }
-                None => {
-                    self.service.metrics.declined(Decline::AfterRead);
-                    return Poll::Ready(Some(call));
-                }
+            let bytes = answer.bitmap.map_or(0, |bitmap| bitmap.len()) + answer.data.bytes.len();
+            metrics.answered_fast(bytes, *now.get_or_insert_with(Instant::now) - since);
+            if let Some(reply) = self.reply(call.frame.request, &answer, data) {
+                return Poll::Ready(Some(Left::Reply(reply, call.charge)));
             }
         }
         Poll::Ready(None)
     }
 
-    /// Returns the bytes of the payload.
-    fn reply(
-        &self,
-        request: u64,
-        answer: &FastAnswer<'_>,
-        blocks: AlignedBuffer,
-    ) -> Result<usize, TrySendError> {
+    /// Returns the reply if the send queue has no room for it. A peer that has disconnected needs
+    /// no answer.
+    fn reply(&self, request: u64, answer: &FastAnswer<'_>, blocks: AlignedBuffer) -> Option<Frame> {
         let (kind, sender) = (Kind::ChunkReply, self.sender);
         let (reply, range) =
             (Reply { grant: answer.grant, ..Reply::DONE }, answer.data.bytes.clone());
 
-        if answer.bitmap.is_some() || blocks.as_ref().len() > COPIED_BYTES_MAX {
-            let parts = answer.bitmap.cloned().into_iter().chain([blocks.freeze().slice(range)]);
-            let (meta, payload) = (reply.encode(sender.level()), parts.collect());
-            let frame = Frame { kind, request, meta, payload };
-            let bytes = frame.payload_bytes();
-            return sender.try_send(frame).map(|()| bytes);
+        if answer.bitmap.is_none() && blocks.as_ref().len() <= COPIED_BYTES_MAX {
+            let (meta, payload) = (&*reply.meta(sender.level()), &blocks.as_ref()[range.clone()]);
+            let frame = FrameRef { kind, request, meta, payload, payload_crc: answer.data.crc };
+            if sender.try_send_copy(frame) != Err(TrySendError::Full) {
+                self.service.buffers.put(blocks);
+                return None;
+            }
         }
 
-        let (meta, payload) = (&*reply.meta(sender.level()), &blocks.as_ref()[range]);
-        let frame = FrameRef { kind, request, meta, payload, payload_crc: answer.data.crc };
-        let sent = sender.try_send_copy(frame).map(|()| payload.len());
-        self.service.buffers.put(blocks);
-        sent
+        let parts = answer.bitmap.cloned().into_iter().chain([blocks.freeze().slice(range)]);
+        let (meta, payload) = (reply.encode(sender.level()), parts.collect());
+        let frame = Frame { kind, request, meta, payload };
+        (sender.try_send(frame.clone()) == Err(TrySendError::Full)).then_some(frame)
     }
 }

@@ -10,6 +10,7 @@ use crate::server::Server;
 use crate::until;
 use bytes::Bytes;
 use futures_util::FutureExt;
+use spline_chunkserver::replica::copyset::fast_read::FastRead;
 use spline_chunkserver::replica::copyset::{Copyset, Outcome, Served};
 use spline_chunkserver::state_machine::command::Command;
 use spline_process::clock::Moment;
@@ -110,6 +111,29 @@ fn each_command_that_ends_a_session_waits_for_its_last_grant() {
 
         let delete = copyset.propose(Command::DeleteVolume(volume), Bytes::new());
         outlast_grants(copyset, 4, delete).await;
+    });
+}
+
+/// `fast_is_optional`.
+#[test]
+fn a_fast_read_counts_only_if_its_session_has_lasted() {
+    with_a_session(async |server, copyset| {
+        for (epoch, mode) in [(1, ReadMode::Leader), (2, ReadMode::Follower { needed: 0 })] {
+            let mut begun = None;
+            until("a fast read", async || {
+                copyset.shared().store.disk().io.flush().await.expect("flushes");
+                let command = command(ChunkOp::Read, epoch);
+                begun = FastRead::begin(server.copyset(COPYSET), command, mode).ok();
+                begun.is_some()
+            })
+            .await;
+            let ((_, read), data) = (begun.expect("has begun"), [BYTE; BYTES as usize]);
+            // On a busy machine, a leader's lease may have ended by itself.
+            assert!(mode == ReadMode::Leader || read.end(&data).is_some());
+
+            write(copyset, epoch + 1, None).await.expect("writes");
+            assert!(read.end(&data).is_none(), "{mode:?}");
+        }
     });
 }
 

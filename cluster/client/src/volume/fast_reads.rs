@@ -8,21 +8,24 @@
 
 use super::clone_layers::one_layer::{OneLayer, Source};
 use super::local_replica::{GrantRequest, LocalRead, READ_LIMIT, SILENCE};
-use super::{ChunkView, Session};
+use super::{ChunkView, Session, SilentServer};
 use crate::encryption::{decrypted, whole_units};
-use crate::retry::{Outcome, Step, judge};
+use crate::retry::{Outcome, Reason, Step, judge};
 use crate::span::Span;
 use crate::transport::{Network, Transport, answer_in};
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse};
 use slab::Slab;
-use spline_types::{ChunkOp, ChunkserverId};
+use spline_types::space::SpacePriority;
+use spline_types::{ChunkOp, ChunkserverId, Fault};
 use spline_wire::chunk_messages::{ReadMode, RequestTerms};
 use spline_wire::{CallError, PostedCall, Replied, ReplyList};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep};
 
@@ -50,6 +53,8 @@ pub struct EndedRead {
     pub read: FastRead,
     /// `None`: it must be [repeated](crate::VolumeClient::repeat).
     pub data: Option<Bytes>,
+    /// The leader that has not answered it.
+    silent: Option<ChunkserverId>,
 }
 
 /// Whom a read was sent to.
@@ -81,13 +86,28 @@ pub struct FastReads {
     ended: VecDeque<EndedRead>,
     /// Ends no later than any row is due.
     sweep: Pin<Box<Sleep>>,
+    /// Ends with the session.
+    fenced: Fuse<BoxFuture<'static, ()>>,
+    /// Whom that wakes. It is polled only to change this.
+    waker: Waker,
 }
 
 impl FastReads {
     pub(crate) fn new(session: Arc<Session<Transport>>) -> Self {
         let (rows, replies, ended) = Default::default();
         let sweep = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { session, rows, replies, calls: 0, ended, sweep }
+        let watched = Arc::clone(&session);
+        let fenced = async move { watched.fence.shut_down().await }.boxed().fuse();
+        Self {
+            session,
+            rows,
+            replies,
+            calls: 0,
+            ended,
+            sweep,
+            fenced,
+            waker: Waker::noop().clone(),
+        }
     }
 
     /// Begins a read, if one request over a live connection will probably answer it. The caller
@@ -98,7 +118,7 @@ impl FastReads {
 
     fn begin(&mut self, read: FastRead) -> Option<()> {
         let (session, mut span) = (&*self.session, read.span);
-        if span.op != ChunkOp::Read || session.fence.is_shut() {
+        if span.op != ChunkOp::Read || !session.may_answer_at_once() {
             return None;
         }
         if session.key.is_some() {
@@ -172,11 +192,24 @@ impl FastReads {
                     row.call.end();
                     return Poll::Ready(ended);
                 }
+            } else if self.is_fenced(cx) {
+                for row in std::mem::take(&mut self.rows).drain() {
+                    self.session.metrics.inflight.dec();
+                    self.ended.push_back(self.finish(row.read, None));
+                }
             } else {
                 std::task::ready!(self.sweep.as_mut().poll(cx));
                 self.sweep(Instant::now());
             }
         }
+    }
+
+    fn is_fenced(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.waker.will_wake(cx.waker()) {
+            self.waker.clone_from(cx.waker());
+            let _ = self.fenced.poll_unpin(cx);
+        }
+        self.session.fence.is_shut()
     }
 
     /// Ends the reads whose time is over.
@@ -209,6 +242,7 @@ impl FastReads {
         let (session, span) = (&*self.session, &request.span);
         session.metrics.inflight.dec();
 
+        let mut silent = None;
         let body = match asked {
             Asked::Follower(local) => session.end_local_read(span, local, outcome),
             Asked::Leader { server, grant_request } => {
@@ -216,8 +250,13 @@ impl FastReads {
                     .step
                 {
                     Step::Finish(result) => result.ok(),
-                    Step::Later { .. } => None,
+                    Step::Later { reason } => {
+                        session.metrics.retried(reason);
+                        None
+                    }
                     Step::Elsewhere { reason, leader_hint } => {
+                        silent =
+                            matches!(reason, Reason::Lost | Reason::Deadline).then_some(*server);
                         session.metrics.retried(reason);
                         session.turn_from(span.copyset, *server, leader_hint);
                         None
@@ -230,13 +269,14 @@ impl FastReads {
         }
 
         let is_from_leader = matches!(asked, Asked::Leader { .. });
-        self.finish(*read, body.and_then(|body| session.data_in(request, body, is_from_leader)))
+        let stored = body.and_then(|body| session.data_in(request, body, is_from_leader));
+        EndedRead { silent, ..self.finish(*read, stored) }
     }
 
     /// Makes the answer from the data as chunkservers have it.
     fn finish(&self, read: FastRead, stored: Option<Bytes>) -> EndedRead {
         let (session, span) = (&*self.session, read.span);
-        let stored = stored.filter(|_| !session.fence.is_shut() && !session.eras.may_hold());
+        let stored = stored.filter(|_| session.may_answer_at_once());
         let data = match &session.key {
             Some(key) => {
                 stored.and_then(|it| decrypted(key, span.chunk.index, span.range, &it).ok())
@@ -246,7 +286,26 @@ impl FastReads {
 
         let metrics = &session.metrics;
         if data.is_some() { &metrics.fast_reads } else { &metrics.repeated_reads }.inc();
-        EndedRead { read, data }
+        EndedRead { read, data, silent: None }
+    }
+}
+
+impl Session<Transport> {
+    /// Otherwise the general path fails a read, or holds its answer for a cut.
+    fn may_answer_at_once(&self) -> bool {
+        !self.fence.is_shut() && !self.eras.may_hold()
+    }
+
+    /// Executes a read for which the fast path has no data.
+    pub(crate) async fn repeat(&self, ended: EndedRead) -> Result<Bytes, Fault> {
+        let FastRead { span, started, .. } = ended.read;
+        // The status shows the whole wait, and its cause.
+        let _wait = ended.silent.map(|chunkserver| {
+            let wait = self.waits.begin(span.chunk.volume, Some(span.copyset), started);
+            wait.note(SilentServer { chunkserver, is_unreached: false });
+            wait
+        });
+        self.execute_since(Some(started), SpacePriority::Guest, span, Vec::new()).await?.into_data()
     }
 }
 

@@ -7,7 +7,7 @@ use super::split::spans;
 use crate::engine::EngineAnswer;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use spline_client::{EndedRead, FastRead};
+use spline_client::FastRead;
 use spline_types::{ByteRange, ChunkOp, Fault};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -49,14 +49,15 @@ impl FastReads {
 
     /// The ticket of the next read that leaves the fast path.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<(usize, FastOutcome)> {
-        let EndedRead { read, data } = std::task::ready!(self.reads.poll_next(cx));
+        let mut ended = std::task::ready!(self.reads.poll_next(cx));
+        let (ticket, data) = (ended.read.ticket, ended.data.take());
         let repeat = || {
             let session = Arc::clone(&self.session);
             FastOutcome::Repeated(Box::pin(async move {
-                let data = session.client.repeat(read).await;
+                let data = session.client.repeat(ended).await;
                 session.conclude(data.map(|data| EngineAnswer::Data(vec![data]))).await
             }))
         };
-        Poll::Ready((read.ticket, data.map_or_else(repeat, FastOutcome::Data)))
+        Poll::Ready((ticket, data.map_or_else(repeat, FastOutcome::Data)))
     }
 }

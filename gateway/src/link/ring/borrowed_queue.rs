@@ -7,7 +7,7 @@
 use super::call_eventfd::CallEventfd;
 use crate::engine::doorbell::Doorbell;
 use crate::link::memory_regions::{Regions, SharedData};
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use spline_link::queue_loan::{QUEUE_FDS, QueueLoan, RingAddresses};
 use spline_link::ring::memfd::check_eventfd;
 use spline_link::ring::{PIECES_MAX, Piece};
@@ -64,7 +64,8 @@ impl BorrowedQueue {
         now: Instant,
     ) -> anyhow::Result<Self> {
         check_eventfd(&kick).and(check_eventfd(&call))?;
-        let (kick, call) = (Doorbell::new(kick)?, CallEventfd::new(call)?);
+        let call = CallEventfd::new(call).context("no asynchronous IO")?;
+        let kick = Doorbell::new(kick)?;
 
         // A segment names its region by this order.
         loan.regions.sort_by_key(|region| region.guest_address);
@@ -73,6 +74,7 @@ impl BorrowedQueue {
         });
         let mapped = mapped.collect::<Option<Vec<_>>>().context("a region is not shared")?;
         let memory = Arc::new(GuestMemory::of_mapped(mapped)?);
+        ensure!(!memory.is_damaged(), "the guest's memory has vanished");
 
         let RingAddresses { descriptors, available, used } = loan.rings;
         let (offset, size) = (loan.record_offset, loan.record_size);

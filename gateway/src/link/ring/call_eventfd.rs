@@ -44,20 +44,23 @@ struct Context {
 }
 
 impl Context {
-    fn get() -> io::Result<&'static Self> {
-        static CONTEXT: OnceLock<Result<Context, rustix::io::Errno>> = OnceLock::new();
-        let context = CONTEXT.get_or_init(|| {
-            let (empty_file, mut id) = (memfd_create("spline-empty", MemfdFlags::CLOEXEC)?, 0);
-            // SAFETY: the kernel writes one id.
-            if unsafe { libc::syscall(libc::SYS_io_setup, EVENTS, &raw mut id) } == 0 {
-                return Ok(Self { id, empty_file });
-            }
-            let error = rustix::io::Errno::from_io_error(&io::Error::last_os_error());
-            Err(error.unwrap_or(rustix::io::Errno::NOSYS))
-        });
-        context.as_ref().map_err(|error| {
-            io::Error::other(format!("no context for asynchronous IO, see fs.aio-max-nr: {error}"))
-        })
+    fn get() -> Option<&'static Self> {
+        static CONTEXT: OnceLock<Option<Context>> = OnceLock::new();
+        let warn = |error| {
+            tracing::warn!(
+                %error,
+                "guests are slower, because this gateway gets no context for asynchronous IO; \
+                 raise fs.aio-max-nr, then run spline gateway upgrade"
+            );
+        };
+        CONTEXT.get_or_init(|| Self::new().map_err(warn).ok()).as_ref()
+    }
+
+    fn new() -> io::Result<Self> {
+        let (empty_file, mut id) = (memfd_create("spline-empty", MemfdFlags::CLOEXEC)?, 0);
+        // SAFETY: the kernel writes one id.
+        let result = unsafe { libc::syscall(libc::SYS_io_setup, EVENTS, &raw mut id) };
+        if result == 0 { Ok(Self { id, empty_file }) } else { Err(io::Error::last_os_error()) }
     }
 
     fn submit(&self, eventfd: &OwnedFd) -> io::Result<()> {
@@ -93,10 +96,14 @@ pub(super) struct CallEventfd {
 }
 
 impl CallEventfd {
-    /// # Errors
-    /// If this process may not use asynchronous IO.
-    pub(super) fn new(eventfd: OwnedFd) -> io::Result<Self> {
-        Ok(Self { context: Context::get()?, eventfd })
+    /// Whether this process may use asynchronous IO.
+    pub(super) fn is_possible() -> bool {
+        Context::get().is_some()
+    }
+
+    /// `None` if it may not.
+    pub(super) fn new(eventfd: OwnedFd) -> Option<Self> {
+        Some(Self { context: Context::get()?, eventfd })
     }
 
     /// Notifies the guest. Never blocks.

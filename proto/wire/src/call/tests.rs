@@ -3,8 +3,9 @@
 use super::*;
 use crate::connection::{self, FrameReceiver, FrameSender};
 use crate::error::WireError;
+use crate::frame::ShortMeta;
 use crate::greeting::{Identity, Party};
-use crate::relay;
+use crate::{Replied, ReplyList, relay};
 use tokio::net::TcpListener;
 
 fn later() -> Instant {
@@ -52,6 +53,30 @@ async fn answer_one(listener: &TcpListener) -> (FrameSender, FrameReceiver) {
     let request = receiver.next().await.expect("fine").expect("a frame");
     sender.send(reply_to(request)).await.expect("open");
     (sender, receiver)
+}
+
+#[tokio::test]
+async fn a_list_gets_the_end_of_each_call_that_is_not_given_up() {
+    let (listener, addr) = listener().await;
+    let (caller, mut list) = (Caller::new(addr, Greeting::default()), ReplyList::default());
+    let post =
+        |list: &ReplyList, tag| list.post(&caller, Kind::ChunkRequest, |_| ShortMeta::EMPTY, tag);
+    assert!(post(&list, 0).is_none(), "it waits for no connection");
+    let (first, (sender, mut receiver)) = tokio::join!(ask(&caller, "a"), answer_one(&listener));
+    first.expect("answered");
+
+    let [given_up, _answered, _lost] = [1, 2, 3].map(|tag| post(&list, tag).expect("is sent"));
+    drop(given_up);
+    for _ in 0..2 {
+        let request = receiver.next().await.expect("fine").expect("a frame");
+        sender.send(reply_to(request)).await.expect("open");
+    }
+    let replied = std::future::poll_fn(|cx| list.poll_next(cx)).await;
+    assert!(matches!(replied, Replied { tag: 2, reply: Ok(_) }), "{replied:?}");
+
+    drop((sender, receiver));
+    let replied = std::future::poll_fn(|cx| list.poll_next(cx)).await;
+    assert!(matches!(replied, Replied { tag: 3, reply: Err(CallError::Lost(_)) }), "{replied:?}");
 }
 
 #[tokio::test]

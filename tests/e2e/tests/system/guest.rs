@@ -8,6 +8,7 @@ mod command;
 mod debian;
 mod faults;
 mod file_systems;
+mod huge_pages;
 mod memory;
 mod mirrors;
 mod moves;

@@ -4,6 +4,7 @@
 mod cut_off_host;
 mod frozen_gateway;
 mod lent_files;
+mod lent_queues;
 mod nvme;
 mod one_writer_per_host;
 mod renamed_volume;

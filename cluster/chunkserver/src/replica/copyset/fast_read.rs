@@ -22,7 +22,7 @@ enum Right {
 }
 
 /// A read that the disk has. It counts among the requests under way until it is dropped.
-pub(crate) struct FastRead {
+pub struct FastRead {
     copyset: Arc<Copyset>,
     command: ChunkCommand,
     right: Right,
@@ -34,10 +34,12 @@ pub(crate) struct FastRead {
 }
 
 /// The answer to such a read.
-pub(crate) struct FastAnswer<'a> {
+pub struct FastAnswer<'a> {
     /// The encoded clone bitmap that precedes the data, for a layered view.
     pub bitmap: Option<&'a Bytes>,
+    /// Where the data lies in what the disk has returned.
     pub data: Verified,
+    /// The applied index, if the session gets a grant.
     pub grant: Option<u64>,
 }
 
@@ -46,7 +48,7 @@ impl FastRead {
     ///
     /// # Errors
     /// Why the read is left to the general path.
-    pub(crate) fn begin(
+    pub fn begin(
         copyset: Arc<Copyset>,
         command: ChunkCommand,
         mode: ReadMode,
@@ -77,7 +79,7 @@ impl FastRead {
     }
 
     /// Judges what the disk has returned. `None` if the read must start again.
-    pub(crate) fn end(&self, data: &[u8]) -> Option<FastAnswer<'_>> {
+    pub fn end(&self, data: &[u8]) -> Option<FastAnswer<'_>> {
         let Self { copyset, command, viewed, .. } = self;
         let data = viewed.found()?.0.verify_run(&self.run, data)?;
         if !copyset.shared.store.is_current(viewed) {

@@ -75,6 +75,8 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
         open.send_replace(false);
         let mut read = Box::pin(chunk.read(range(0, BLOCK)));
         assert!(read.as_mut().now_or_never().is_none());
+        let (_, run) = chunk.begin_run(range(0, BLOCK), false).expect("is one run");
+        assert!(chunk.verify_run(&run, &ours).is_some());
 
         if is_removed {
             chunk.remove();
@@ -88,7 +90,21 @@ fn a_read_takes_nothing_from_a_slot_that_was_given_up_meanwhile() {
             wait(read).expect("reads").concat() == [0; BLOCK][..],
             "the other volume's block matches the checksum"
         );
+        assert!(chunk.verify_run(&run, &theirs).is_none(), "in the fast path too");
     }
+}
+
+#[test]
+fn a_run_is_not_read_from_the_disk_while_the_write_buffer_has_a_block_of_it() {
+    let (_dir, running) = serving(DiskQueue::clone);
+    let io = &running.io;
+    let chunk = written(io, 1, Arc::default(), &vec![5; 2 * BLOCK].into());
+    let begin = || chunk.begin_run(range(0, 2 * BLOCK), false).map(drop);
+    assert_eq!(begin(), Ok(()));
+
+    let (_hold, block) = (io.hold(), vec![6; BLOCK].into());
+    wait(io.retry(|| chunk.write(range(4096, BLOCK), &block, Merge::Verified))).expect("writes");
+    assert_eq!(begin(), Err(crate::decline::Decline::Buffered));
 }
 
 #[test]

@@ -158,6 +158,19 @@ async fn a_lent_queue_is_served_and_comes_back_when_it_is_idle() {
     assert_eq!(lender.queue.next_available(), 2);
 }
 
+#[tokio::test]
+async fn a_guest_is_asked_for_kicks_whatever_nebd_has_told_it() {
+    let bench = bench();
+    let mut lender = Lender::open(&bench).await;
+    lender.queue.listen();
+    lender.queue.ignore();
+    assert_ne!(lender.driver.used_flags(), 0);
+
+    lender.lend(GUEST);
+    lender.returned().await;
+    assert_eq!(lender.driver.used_flags(), 0);
+}
+
 /// `takes_effect_once`.
 #[tokio::test]
 async fn a_repeated_write_is_joined_to_its_original() {
@@ -252,12 +265,33 @@ async fn the_queue_of_a_dead_nebd_is_dropped_before_its_successor_is_welcome() {
     bench.until(|log| log == [STARTED]).await;
 
     lender.nebd.control.stream.shutdown().await.expect("closes");
+    while lender.nebd.control.next().await.is_some() {}
+    assert_eq!(bench.log(), [STARTED], "the link ends without waiting for the write");
     let mut successor = RingNebd::open(bench.links.connect(), "volume").await;
     assert_eq!(bench.links.metrics.borrowed_queues.get(), 0);
 
     bench.engine.gate.add_permits(1);
     assert_eq!(successor.ask(1000, BlockOp::Flush, 0, 0, &[]).await, DONE);
     assert_eq!(lender.driver.used(), [], "the successor answers the write");
+}
+
+#[tokio::test]
+async fn a_successor_waits_for_a_link_whose_thread_is_busy() {
+    let bench = bench();
+    let mut bystander = Lender::open(&bench).await;
+    let socket = Arc::new(std::os::unix::net::UnixStream::pair().expect("a pair").0.into());
+    let session = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
+    let mut busy =
+        session.join(Caller { socket: Some(&socket), ring: true, ..Caller::in_process() });
+
+    let mut successor = pin!(RingNebd::open(bench.links.connect(), "volume"));
+    // Each request of another link gives the successor time to be welcomed.
+    for _ in 0..10 {
+        assert!(successor.as_mut().now_or_never().is_none(), "it is welcome too early");
+        bystander.settle().await;
+    }
+    busy.drop_queues();
+    tokio::time::timeout(PATIENCE, successor).await.expect("is welcome");
 }
 
 #[tokio::test]

@@ -1,39 +1,17 @@
 //! QEMU boots from a volume and writes to it, with each kind of memory that its guide names.
 
+use super::huge_pages::HugePages;
 use anyhow::ensure;
 use spline_harness::boot_sector::{self, DEBUG_EXIT, WROTE};
 use spline_harness::nbd::{Connection, Kind};
 use spline_harness::vhost::DeviceOptions;
 use spline_harness::{Rig, wait_until};
-use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
 const MEMORY: &str = "16M";
 const DISK_BYTES: u64 = 64 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
-/// How many huge pages the kernel makes on demand, beyond those that are reserved.
-const SURPLUS: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_overcommit_hugepages";
-const PAGES_NEEDED: u64 = 16;
-
-/// Lets the kernel make huge pages, until it is dropped.
-struct HugePages {
-    before: String,
-}
-
-impl HugePages {
-    fn allow() -> anyhow::Result<Self> {
-        let before = fs::read_to_string(SURPLUS)?;
-        fs::write(SURPLUS, (before.trim().parse::<u64>()? + PAGES_NEEDED).to_string())?;
-        Ok(Self { before })
-    }
-}
-
-impl Drop for HugePages {
-    fn drop(&mut self) {
-        let _ = fs::write(SURPLUS, &self.before);
-    }
-}
 
 #[test]
 fn each_kind_of_memory_reads_and_writes() -> anyhow::Result<()> {
