@@ -230,8 +230,8 @@ pub trait Engine: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<EngineAnswer, Fault>>;
 
-    /// A new table for reads that need no future, if the engine has such a path. Must be used on the
-    /// calling thread's runtime.
+    /// A new table for reads that need no future, if the engine has such a path. Must be used on
+    /// the calling thread's runtime.
     fn fast_reads(&self) -> Option<FastReads> {
         None
     }

@@ -161,8 +161,8 @@ impl Control {
         }
     }
 
-    /// Queues a report of lent queues, unless many frames wait: reports must not crowd out the return of
-    /// a queue. Returns whether it did.
+    /// Queues a report of lent queues, unless many frames wait: reports must not crowd out the
+    /// return of a queue. Returns whether it did.
     pub(super) fn push_counts(&mut self, counts: &LoanCounters) -> bool {
         let has_room = self.out.len() < UNSENT_MAX / 2;
         if has_room {
@@ -232,7 +232,7 @@ mod tests {
         let mut refused = None;
         // A socket holds less than all of it.
         while refused.is_none() && sent < 4 * UNREAD_MAX {
-            while let Ok(count) = theirs.try_write(&frames) {
+            while let Ok(count) = rustix::io::write(&theirs, &frames) {
                 sent += count;
             }
             refused = control.read_now().err();

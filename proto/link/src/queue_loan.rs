@@ -1,16 +1,16 @@
 //! A virtqueue that nebd lends to the gateway, which then fetches and answers its requests itself.
 //!
 //! The gateway says `QueuesWanted` if the ring shows that nebd lends queues. nebd sends `LendQueue`
-//! for a queue without open requests. The loan ends with `QueueReturned`, or with the link's stream,
-//! and never by a timeout (`queue_has_one_owner`). nebd then recovers the queue from its in-flight
-//! record. It sends the open requests through the ring, each with its [`ChainId`], so that the
-//! gateway can join it to the original instead of executing it again.
+//! for a queue without open requests. The loan ends with `QueueReturned`, or with the link's
+//! stream, and never by a timeout (`queue_has_one_owner`). nebd then recovers the queue from its
+//! in-flight record. It sends the open requests through the ring, each with its [`ChainId`], so
+//! that the gateway can join it to the original instead of executing it again.
 //!
-//! Layout: queue u16 | descriptors u16 | descriptors of the record u16 | flags u16 (1: writethrough)
-//! | virtio features u64 | guest addresses of descriptor table, available ring and used ring, u64
-//! each | offset of the queue's part in the record's file u64. Then for each region of the guest:
-//! its number on this link u32 | 0 u32 | guest address u64. The descriptors of the record, the kick
-//! and the call travel with the frame.
+//! Layout: queue u16 | descriptors u16 | descriptors of the record u16 | flags u16 (1:
+//! writethrough) | virtio features u64 | guest addresses of descriptor table, available ring and
+//! used ring, u64 each | offset of the queue's part in the record's file u64. Then for each region
+//! of the guest: its number on this link u32 | 0 u32 | guest address u64. The descriptors of the
+//! record, the kick and the call travel with the frame.
 
 use crate::error::LinkError;
 use crate::fields::{put, u16_at, u32_at, u64_at, within, zero};
@@ -132,8 +132,8 @@ impl QueueLoan {
     }
 }
 
-/// A chain of a queue. It travels as the client of a request's id, which a build without loans takes
-/// for any client.
+/// A chain of a queue. It travels as the client of a request's id, which a build without loans
+/// takes for any client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChainId {
     /// Its queue.

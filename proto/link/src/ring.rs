@@ -7,15 +7,15 @@
 //!
 //! Layout, in little-endian cells of eight bytes and lines of 64 bytes: cell 0 magic and version,
 //! cell 1 the number of entries, cell 2 whether nebd [lends queues](crate::queue_loan). That stands
-//! here because the ring outlives gateways, also those that ignore the cell. Then follow, each in its own line, `submitted` (requests of nebd),
-//! `taken` (requests taken by the gateway), `answered` (completions of the gateway), `heard`
-//! (completions taken by nebd), `gateway_sleeps` and in the next cell `gateway_processor` (always
-//! 0; a nebd of an earlier build would move to the processor named here), `nebd_sleeps`. From byte
-//! 4096 on follow the requests, eight cells each (id | op u8, flags u8, zero u16, pieces u32 |
-//! offset | length | two pieces, or the number of the first one among the pieces), then the
-//! completions, two cells each (id | status u16, zero u16, payload u32), then the pieces, two cells
-//! each (region u32, length u32 | offset). Counters only grow. An entry's index is its number
-//! modulo the number of entries.
+//! here because the ring outlives gateways, also those that ignore the cell. Then follow, each in
+//! its own line, `submitted` (requests of nebd), `taken` (requests taken by the gateway),
+//! `answered` (completions of the gateway), `heard` (completions taken by nebd), `gateway_sleeps`
+//! and in the next cell `gateway_processor` (always 0; a nebd of an earlier build would move to the
+//! processor named here), `nebd_sleeps`. From byte 4096 on follow the requests, eight cells each
+//! (id | op u8, flags u8, zero u16, pieces u32 | offset | length | two pieces, or the number of the
+//! first one among the pieces), then the completions, two cells each (id | status u16, zero u16,
+//! payload u32), then the pieces, two cells each (region u32, length u32 | offset). Counters only
+//! grow. An entry's index is its number modulo the number of entries.
 //!
 //! `guest_cannot_crash_us`: every cell that the other side writes is read once, then checked, then
 //! used. Its counters are never trusted. `bounded`: at most [`ENTRIES`] requests are unanswered,

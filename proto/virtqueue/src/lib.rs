@@ -7,8 +7,8 @@
 //! Modules in the order in which a request meets them: [`queue`] over [`memory`] →
 //! [`inflight_record`] → [`request`] → back through [`status_codes`].
 //!
-//! `guest_cannot_crash_us`: a guest's bytes are parsed here, also in the process that has the host's
-//! key. So each word is copied once, then checked, then used, and there is no unsafe code.
+//! `guest_cannot_crash_us`: a guest's bytes are parsed here, also in the process that has the
+//! host's key. So each word is copied once, then checked, then used, and there is no unsafe code.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
 //! The guest's memory as the front-end shared it: where each region is, and safe access to it.
 //!
-//! Used by `queue` and `request`. [`Mapping`] holds the bytes; [`Ring`] and [`DirtyLog`] are views of
-//! them. Must not know: messages, descriptors.
+//! Used by `queue` and `request`. [`Mapping`] holds the bytes; [`Ring`] and [`DirtyLog`] are views
+//! of them. Must not know: messages, descriptors.
 //!
 //! `guest_cannot_crash_us`: an address is checked before it becomes a [`Segment`], and the segment
 //! is checked again when it is used. Pages that vanish are replaced by zeros. `bounded`: at most

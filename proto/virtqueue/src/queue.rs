@@ -213,7 +213,7 @@ impl Queue {
         self.used = self.rings.used.load_u16(2, Ordering::Acquire);
         self.published = self.used;
         // The process before may have told the guest to send no notifications.
-        self.listening = false;
+        self.listening = self.rings.used.load_u16(0, Ordering::Relaxed) & NO_NOTIFY == 0;
         if let Some(record) = &mut self.record {
             if record.recover(self.used, &mut self.orphans)? == Recovered::Known {
                 self.next_available = self.used.wrapping_add(self.orphans.len() as u16);

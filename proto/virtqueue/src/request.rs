@@ -1,8 +1,8 @@
 //! Turns a chain of descriptors into a request of a virtio block device (virtio 1.2, 5.2.6).
 //!
-//! Called by whoever serves the queue. Must not know: rings, the link. A request consists of readable bytes (a
-//! header of 16 bytes, then the data to write) and writable ones (the data that is read, then one
-//! status byte). The guest may split each part into buffers as it likes.
+//! Called by whoever serves the queue. Must not know: rings, the link. A request consists of
+//! readable bytes (a header of 16 bytes, then the data to write) and writable ones (the data that
+//! is read, then one status byte). The guest may split each part into buffers as it likes.
 
 use super::memory::{GuestMemory, Segment};
 use super::queue::{Chain, QueueError};

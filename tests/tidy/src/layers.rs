@@ -222,7 +222,7 @@ mod tests {
             ("spline-nebd", "tokio"),
             ("spline-nebd", "spline-wire"),
             ("spline-link", "tokio-util"),
-            ("spline-gateway", "virtio-queue"),
+            ("spline-gateway", "vhost"),
             ("spline-gateway", "nbd"),
             ("spline-gateway", "spline-raft"),
             ("spline-mds", "openraft"),

@@ -58,7 +58,7 @@ pub struct EndedRead {
 }
 
 /// Whom a read was sent to.
-enum Asked {
+enum Recipient {
     Leader { server: ChunkserverId, grant_request: Option<GrantRequest> },
     Follower(LocalRead),
 }
@@ -66,7 +66,7 @@ enum Asked {
 struct Row {
     read: FastRead,
     request: OneLayer,
-    asked: Asked,
+    recipient: Recipient,
     address: SocketAddr,
     call: PostedCall,
     tag: u64,
@@ -133,15 +133,15 @@ impl FastReads {
         };
 
         let OneLayer { span, aim, .. } = request;
-        let (asked, address, terms) = self.choose(&span, aim)?;
+        let (recipient, address, terms) = self.choose(&span, aim)?;
         self.calls += 1;
         let tag = self.calls << ROW_BITS | self.rows.vacant_key() as u64;
         let command = session.read_command(&span, aim);
         let call = session.network.post(address, &command, terms, &self.replies, tag)?;
 
-        let due = match asked {
-            Asked::Follower(_) => read.started + SILENCE,
-            Asked::Leader { .. } => {
+        let due = match recipient {
+            Recipient::Follower(_) => read.started + SILENCE,
+            Recipient::Leader { .. } => {
                 let deadline = read.started + session.config.attempt_timeout;
                 session.give_up_at(read.started).map_or(deadline, |end| end.min(deadline))
             }
@@ -150,15 +150,24 @@ impl FastReads {
             self.sweep.as_mut().reset(due);
         }
         session.metrics.inflight.inc();
-        self.rows.insert(Row { read, request, asked, address, call, tag, due, is_overdue: false });
+        self.rows.insert(Row {
+            read,
+            request,
+            recipient,
+            address,
+            call,
+            tag,
+            due,
+            is_overdue: false,
+        });
         Some(())
     }
 
-    fn choose(&self, span: &Span, aim: ChunkView) -> Option<(Asked, SocketAddr, RequestTerms)> {
+    fn choose(&self, span: &Span, aim: ChunkView) -> Option<(Recipient, SocketAddr, RequestTerms)> {
         let session = &*self.session;
         if let Some(local) = session.begin_local_read(span, aim) {
             let (address, terms) = (local.replica.address, local.terms);
-            return Some((Asked::Follower(local), address, terms));
+            return Some((Recipient::Follower(local), address, terms));
         }
 
         let (server, address) = session.routes.target(span.copyset, &[])?;
@@ -168,8 +177,8 @@ impl FastReads {
             ended: session.ended.filter(|_| matches!(aim, ChunkView::Session { .. })),
             ..RequestTerms::default()
         };
-        let asked = Asked::Leader { server, grant_request };
-        (!session.network.is_banned(server)).then_some((asked, address, terms))
+        let recipient = Recipient::Leader { server, grant_request };
+        (!session.network.is_banned(server)).then_some((recipient, address, terms))
     }
 
     /// The next read that has ended. Pending, and never woken, while there is none under way.
@@ -217,7 +226,7 @@ impl FastReads {
         let mut expired = Vec::new();
         for (number, row) in self.rows.iter_mut().filter(|(_, row)| row.due <= now) {
             let has_time = now < row.read.started + READ_LIMIT;
-            if let Asked::Follower(local) = &mut row.asked
+            if let Recipient::Follower(local) = &mut row.recipient
                 && has_time
                 && self.session.is_answering(&row.request.span, local)
             {
@@ -238,14 +247,14 @@ impl FastReads {
         }
     }
 
-    fn end(&self, Row { read, request, asked, .. }: &Row, outcome: Outcome) -> EndedRead {
+    fn end(&self, Row { read, request, recipient, .. }: &Row, outcome: Outcome) -> EndedRead {
         let (session, span) = (&*self.session, &request.span);
         session.metrics.inflight.dec();
 
         let mut silent = None;
-        let body = match asked {
-            Asked::Follower(local) => session.end_local_read(span, local, outcome),
-            Asked::Leader { server, grant_request } => {
+        let body = match recipient {
+            Recipient::Follower(local) => session.end_local_read(span, local, outcome),
+            Recipient::Leader { server, grant_request } => {
                 match judge(span.op, session.heed(span, *server, outcome, grant_request.as_ref()))
                     .step
                 {
@@ -268,7 +277,7 @@ impl FastReads {
             session.metrics.answered(span.op, read.started.elapsed());
         }
 
-        let is_from_leader = matches!(asked, Asked::Leader { .. });
+        let is_from_leader = matches!(recipient, Recipient::Leader { .. });
         let stored = body.and_then(|body| session.data_in(request, body, is_from_leader));
         EndedRead { silent, ..self.finish(*read, stored) }
     }

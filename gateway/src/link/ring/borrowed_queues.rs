@@ -2,8 +2,8 @@
 //!
 //! Used by the link's `ring`. A queue is returned at once, without waiting for its requests. nebd
 //! then sends those through the ring, where each is joined to its original (`takes_effect_once`).
-//! `queue_has_one_owner`: a queue is dropped before nebd hears that it is returned. `bounded`: a chain
-//! has at most one original.
+//! `queue_has_one_owner`: a queue is dropped before nebd hears that it is returned. `bounded`: a
+//! chain has at most one original.
 
 use super::borrowed_queue::BorrowedQueue;
 use super::requests::{Asker, Requests};
@@ -180,8 +180,8 @@ impl BorrowedQueues {
         is_same.then_some(progress)
     }
 
-    /// Has the task woken by kicks and for the next report. Reports if that is due, and then returns
-    /// the queues that are idle or slow.
+    /// Has the task woken by kicks and for the next report. Reports if that is due, and then
+    /// returns the queues that are idle or slow.
     pub(super) fn watch(
         &mut self,
         cx: &mut Context<'_>,

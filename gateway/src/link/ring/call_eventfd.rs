@@ -1,8 +1,8 @@
 //! The eventfd that notifies a guest of answers in a lent queue.
 //!
-//! `guest_cannot_crash_us`: nebd could fill the eventfd and make it blocking, and `write` would then
-//! stop this thread. So the kernel signals it instead, as the completion of an empty asynchronous
-//! read.
+//! `guest_cannot_crash_us`: nebd could fill the eventfd and make it blocking, and `write` would
+//! then stop this thread. So the kernel signals it instead, as the completion of an empty
+//! asynchronous read.
 #![allow(unsafe_code)]
 
 use rustix::fs::{MemfdFlags, memfd_create};

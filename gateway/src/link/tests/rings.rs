@@ -54,7 +54,8 @@ async fn greet(mut stream: UnixStream, hello: &Hello, fds: &[BorrowedFd<'_>]) ->
         {
             return (stream, accepted.features);
         }
-        assert!(stream.read_buf(&mut bytes).await.expect("reads") > 0, "closed without a welcome");
+        // Byte by byte, because a frame may follow.
+        bytes.push(stream.read_u8().await.expect("closed without a welcome"));
     }
 }
 

@@ -1,10 +1,10 @@
 //! A read that waits for nothing but one request to the disk: the checks before it and after it.
 //!
-//! Called by the service's fast path. Must not know: frames, buffers. `fast_is_optional`: each check
-//! is a function that [`Copyset::serve`] calls too, and any doubt leaves the read to that.
+//! Called by the service's fast path. Must not know: frames, buffers. `fast_is_optional`: each
+//! check is a function that [`Copyset::serve`] calls too, and any doubt leaves the read to that.
 
 use super::Copyset;
-use super::reads::{Cover, cover};
+use super::reads::{Contents, contents};
 use crate::decline::Decline;
 use crate::store::chunk::{RunRead, Verified};
 use crate::store::chunk_store::ChunkView;
@@ -67,7 +67,8 @@ impl FastRead {
         let right = right.ok_or(Decline::NotReady)?;
 
         let viewed = copyset.shared.store.view(command.chunk, command.view);
-        let (Some((chunk, _)), Cover::Data { bitmap }) = (viewed.found(), cover(&viewed, &command))
+        let (Some((chunk, _)), Contents::Data { bitmap }) =
+            (viewed.found(), contents(&viewed, &command))
         else {
             return Err(Decline::Scattered);
         };

@@ -33,7 +33,7 @@ pub async fn answer(
 }
 
 /// What the clone bitmap of a chunk means for a command.
-pub(super) enum Cover {
+pub(super) enum Contents {
     /// The chunk's data is asked for. For a layered view it follows the encoded clone bitmap.
     Data { bitmap: Option<Bytes> },
     /// The encoded clone bitmap is the whole answer.
@@ -43,19 +43,19 @@ pub(super) enum Cover {
 }
 
 /// Must be asked before the data is read, because a change adds to the clone bitmap after the data.
-pub(super) fn cover(viewed: &ChunkView, command: &ChunkCommand) -> Cover {
+pub(super) fn contents(viewed: &ChunkView, command: &ChunkCommand) -> Contents {
     let ChunkCommand { op, range, view, .. } = *command;
     let map = viewed.found().map(|(_, map)| map);
 
     let bitmap = map.map_or(&CloneBitmap::NONE, |map| map.history.covered());
     if op == ChunkOp::Bitmap || (view.layered && !bitmap.has_any(range)) {
-        return Cover::OnlyBitmap(encode_bitmap(bitmap));
+        return Contents::OnlyBitmap(encode_bitmap(bitmap));
     }
     let has_gaps = map.is_some_and(|map| !view.layered && !map.history.covers(range));
     if has_gaps {
-        return Cover::Gaps;
+        return Contents::Gaps;
     }
-    Cover::Data { bitmap: view.layered.then(|| encode_bitmap(bitmap)) }
+    Contents::Data { bitmap: view.layered.then(|| encode_bitmap(bitmap)) }
 }
 
 async fn answer_from(
@@ -65,10 +65,10 @@ async fn answer_from(
 ) -> Result<Result<Outcome, Fault>, StoreError> {
     let ChunkCommand { op, range, view, .. } = *command;
     let chunk = viewed.found().map(|(chunk, _)| chunk);
-    let bitmap = match cover(viewed, command) {
-        Cover::Data { bitmap } => bitmap,
-        Cover::OnlyBitmap(bitmap) => return Ok(Ok(Outcome::WithBitmap(bitmap, Vec::new()))),
-        Cover::Gaps => return Ok(Err(Fault::Invalid(Invalid::Uncovered))),
+    let bitmap = match contents(viewed, command) {
+        Contents::Data { bitmap } => bitmap,
+        Contents::OnlyBitmap(bitmap) => return Ok(Ok(Outcome::WithBitmap(bitmap, Vec::new()))),
+        Contents::Gaps => return Ok(Err(Fault::Invalid(Invalid::Uncovered))),
     };
 
     if op == ChunkOp::Status {

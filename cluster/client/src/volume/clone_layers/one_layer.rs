@@ -1,5 +1,5 @@
-//! Reads that one request answers: those of a chunk without a layer, and those that the cached clone
-//! bitmap assigns wholly to the clone or to its parent.
+//! Reads that one request answers: those of a chunk without a layer, and those that the cached
+//! clone bitmap assigns wholly to the clone or to its parent.
 //!
 //! Called by `fast_reads`. Must never know how the request is sent.
 

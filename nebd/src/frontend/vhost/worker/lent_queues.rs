@@ -1,8 +1,8 @@
 //! Lends busy queues to the gateway, and takes them back.
 //!
-//! Part of the worker; [`loan_policy`](super::loan_policy) says when. `queue_has_one_owner`: a queue
-//! is taken back only after the gateway has returned it, or has closed the link. Must not know: how
-//! the gateway serves it.
+//! Part of the worker; [`loan_policy`](super::loan_policy) says when. `queue_has_one_owner`: a
+//! queue is taken back only after the gateway has returned it, or has closed the link. Must not
+//! know: how the gateway serves it.
 
 use super::{QUEUES, Worker};
 use crate::backend::link::LinkDown;

@@ -1,7 +1,7 @@
 //! When a queue is lent to the gateway. Pure: time comes as arguments.
 //!
-//! Lending costs a pause, in which nothing is fetched and the open requests end. So only a busy queue
-//! is lent, and attempts become rare while they do not pay.
+//! Lending costs a pause, in which nothing is fetched and the open requests end. So only a busy
+//! queue is lent, and attempts become rare while they do not pay.
 
 use std::time::{Duration, Instant};
 
