@@ -68,7 +68,7 @@ fn a_scrub_finds_no_difference_while_a_peer_installs_a_transfer() {
 /// `former-leader-finds-difference`
 #[test]
 fn a_scrub_that_has_lost_its_leadership_finds_no_new_difference() {
-    reach(1107, &["step.Scrub", "path.replica_transfer"]);
+    reach_with([1107, 21_474_837_044], &["step.Scrub", "path.replica_transfer"]);
 }
 
 /// `damage-sent`
