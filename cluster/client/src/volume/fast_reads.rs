@@ -1,16 +1,16 @@
 //! The fast path of a session. A usual read is a row in a table: it has no future, no timer of its
 //! own, and on a plain volume no allocation.
 //!
-//! Called by the gateway, with one table for each link. Only success is handled here; the caller
-//! executes any other read in the general path, which has the retries. Must never know where the
-//! data goes. `fast_is_optional`: each check is a function that the general path calls too.
-//! `bounded`: the gateway limits the number of requests.
+//! Called by the gateway, with one table for each link, and by `lent_volume`. Only success is
+//! handled here; the caller executes any other read in the general path, which has the retries.
+//! Must never know where the data goes. `fast_is_optional`: each check is a function that the
+//! general path calls too. `bounded`: the caller limits the number of requests.
 
 use super::clone_layers::one_layer::{OneLayer, Source};
 use super::local_replica::{GrantRequest, LocalRead, READ_LIMIT, SILENCE};
 use super::{ChunkView, Session, SilentServer};
 use crate::encryption::{decrypted, whole_units};
-use crate::retry::{Outcome, Reason, Step, judge};
+use crate::retry::{Backoff, Outcome, Reason, Step, judge};
 use crate::span::Span;
 use crate::transport::{Network, Transport, answer_in};
 use bytes::Bytes;
@@ -53,8 +53,16 @@ pub struct EndedRead {
     pub read: FastRead,
     /// `None`: it must be [repeated](crate::VolumeClient::repeat).
     pub data: Option<Bytes>,
-    /// The leader that has not answered it.
-    silent: Option<ChunkserverId>,
+    setback: Option<Setback>,
+}
+
+/// What the general path must know of a leader's failure.
+#[derive(Clone, Copy, Debug)]
+enum Setback {
+    /// It has not answered.
+    Silent(ChunkserverId),
+    /// It has asked for a pause.
+    Overloaded,
 }
 
 /// Whom a read was sent to.
@@ -251,7 +259,7 @@ impl FastReads {
         let (session, span) = (&*self.session, &request.span);
         session.metrics.inflight.dec();
 
-        let mut silent = None;
+        let mut setback = None;
         let body = match recipient {
             Recipient::Follower(local) => session.end_local_read(span, local, outcome),
             Recipient::Leader { server, grant_request } => {
@@ -260,12 +268,13 @@ impl FastReads {
                 {
                     Step::Finish(result) => result.ok(),
                     Step::Later { reason } => {
+                        setback = Some(Setback::Overloaded);
                         session.metrics.retried(reason);
                         None
                     }
                     Step::Elsewhere { reason, leader_hint } => {
-                        silent =
-                            matches!(reason, Reason::Lost | Reason::Deadline).then_some(*server);
+                        let is_silent = matches!(reason, Reason::Lost | Reason::Deadline);
+                        setback = is_silent.then_some(Setback::Silent(*server));
                         session.metrics.retried(reason);
                         session.turn_from(span.copyset, *server, leader_hint);
                         None
@@ -273,13 +282,14 @@ impl FastReads {
                 }
             }
         };
-        if body.is_some() {
+        // The general path measures only its own time, which would hide the wait for a silent server.
+        if body.is_some() || matches!(setback, Some(Setback::Silent(_))) {
             session.metrics.answered(span.op, read.started.elapsed());
         }
 
         let is_from_leader = matches!(recipient, Recipient::Leader { .. });
         let stored = body.and_then(|body| session.data_in(request, body, is_from_leader));
-        EndedRead { silent, ..self.finish(*read, stored) }
+        EndedRead { setback, ..self.finish(*read, stored) }
     }
 
     /// Makes the answer from the data as chunkservers have it.
@@ -295,7 +305,7 @@ impl FastReads {
 
         let metrics = &session.metrics;
         if data.is_some() { &metrics.fast_reads } else { &metrics.repeated_reads }.inc();
-        EndedRead { read, data, silent: None }
+        EndedRead { read, data, setback: None }
     }
 }
 
@@ -308,12 +318,20 @@ impl Session<Transport> {
     /// Executes a read for which the fast path has no data.
     pub(crate) async fn repeat(&self, ended: EndedRead) -> Result<Bytes, Fault> {
         let FastRead { span, started, .. } = ended.read;
-        // The status shows the whole wait, and its cause.
-        let _wait = ended.silent.map(|chunkserver| {
-            let wait = self.waits.begin(span.chunk.volume, Some(span.copyset), started);
-            wait.note(SilentServer { chunkserver, is_unreached: false });
-            wait
-        });
+        let _wait = match ended.setback {
+            // The status shows the whole wait, and its cause.
+            Some(Setback::Silent(chunkserver)) => {
+                let wait = self.waits.begin(span.chunk.volume, Some(span.copyset), started);
+                wait.note(SilentServer { chunkserver, is_unreached: false });
+                Some(wait)
+            }
+            Some(Setback::Overloaded) => {
+                let pause = Backoff::new(&self.config).pause(&mut rand::rng());
+                tokio::time::sleep(pause).await;
+                None
+            }
+            None => None,
+        };
         self.execute_since(Some(started), SpacePriority::Guest, span, Vec::new()).await?.into_data()
     }
 }

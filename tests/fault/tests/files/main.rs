@@ -3,6 +3,7 @@
 mod faults;
 mod fixture;
 mod history;
+mod lent_epochs;
 mod loads;
 mod sessions;
 mod tiered;
