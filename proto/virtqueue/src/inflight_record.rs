@@ -81,6 +81,11 @@ fn needed(queues: u16, queue_size: u16) -> Result<u64, InflightError> {
     Ok(part_bytes(queue_size) * u64::from(queues))
 }
 
+/// Only then are the integers in a record aligned.
+fn ensure_aligned(offset: u64, length: u64) -> Result<(), MapError> {
+    if offset.is_multiple_of(ALIGN) { Ok(()) } else { Err(MapError::Wraps { offset, length }) }
+}
+
 impl InflightRegion {
     /// Makes the file for a new record, filled with zeros, that can neither shrink nor grow
     /// (VHOST_USER_GET_INFLIGHT_FD). Returns the file and its size in bytes.
@@ -119,10 +124,7 @@ impl InflightRegion {
         if bytes < needed {
             return Err(InflightError::Small { bytes, needed });
         }
-        // Only then are the integers in it aligned.
-        if !offset.is_multiple_of(ALIGN) {
-            return Err(MapError::Wraps { offset, length: bytes }.into());
-        }
+        ensure_aligned(offset, bytes)?;
         Ok(Self { mapping: Mapping::shared(fd, offset, needed)?, queues, queue_size })
     }
 
@@ -183,7 +185,10 @@ impl QueueRecord {
     pub fn adopt(
         RecordPlace { file, offset, size }: RecordPlace<'_>,
     ) -> Result<Self, InflightError> {
-        let region = Arc::new(InflightRegion::adopt(file, offset, u64::MAX, 1, size)?);
+        let bytes = needed(1, size)?;
+        ensure_aligned(offset, bytes)?;
+        let mapping = Mapping::among_many(file, offset, bytes)?;
+        let region = Arc::new(InflightRegion { mapping, queues: 1, queue_size: size });
         Ok(Self::new(Part { region, start: 0 }, size))
     }
 

@@ -103,6 +103,15 @@ impl Mapping {
         Self::new(fd.try_clone_to_owned()?, offset, length)
     }
 
+    /// The same without [`MAPPINGS_MAX`], which is meant for one guest. A gateway serves many.
+    ///
+    /// # Errors
+    /// As [`shared`](Self::shared).
+    pub fn among_many(fd: BorrowedFd<'_>, offset: u64, length: u64) -> Result<Self, MapError> {
+        let memory = SharedMemory::map(fd.try_clone_to_owned()?, offset, length);
+        Ok(Arc::new(memory.map_err(io::Error::other)?).into())
+    }
+
     /// The file.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.0.mapping().fd()
