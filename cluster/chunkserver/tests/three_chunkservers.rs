@@ -24,6 +24,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -50,6 +51,8 @@ struct State {
     /// Chunkservers beyond the first members get a replica that joins.
     grows: bool,
     change: Option<pb::ChangeMembers>,
+    /// The chunkserver to which any other leader is to transfer its leadership.
+    successor: Option<u32>,
     /// The last report of each chunkserver, and all members that leaders have reported.
     reports: BTreeMap<u32, pb::CopysetReport>,
     memberships: BTreeSet<Vec<u64>>,
@@ -195,6 +198,11 @@ impl Mds {
                 copyset: COPYSET,
                 change: Some(pb::operator::Change::Members(change)),
             });
+        }
+
+        if let Some(to) = state.successor.filter(|to| leads && *to != request.chunkserver_id) {
+            let change = Some(pb::operator::Change::Transfer(pb::TransferLeader { to }));
+            reply.operators.push(pb::Operator { copyset: COPYSET, change });
         }
 
         if state.grows || state.ids.len() == self.members as usize {
@@ -524,16 +532,19 @@ async fn a_lost_chunk_is_copied_from_the_peers() {
     shut_down(&mut servers).await;
 }
 
+/// The identity of chunkserver 1.
+fn first() -> Identity {
+    Identity { cluster: "test".into(), party: Party { id: 1, store: String::new() } }
+}
+
 /// Plays chunkserver 1 while it waits for a copy: it has applied nothing new, and has `old` in
 /// every block.
 async fn lag(listener: tokio::net::TcpListener, old: Bytes) {
     while let Ok((stream, _)) = listener.accept().await {
         let old = old.clone();
         tokio::spawn(async move {
-            let me =
-                Identity { cluster: "test".into(), party: Party { id: 1, store: String::new() } };
             let Ok((sender, mut receiver)) =
-                spline_wire::accept(stream, &me, Level::FIRST, PATIENCE).await
+                spline_wire::accept(stream, &first(), Level::FIRST, PATIENCE).await
             else {
                 return;
             };
@@ -572,10 +583,65 @@ async fn find(dir: &Path, block: &[u8]) -> impl Fn(&[u8]) + use<> {
 }
 
 /// Blocks that end with their own crc32c, as ext4's extent blocks do.
+fn blocks_with_one_checksum() -> [Vec<u8>; 2] {
+    [1, 2].map(|byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat())
+}
+
+/// Plays chunkserver 1, which answers nothing. Tells of each chunk request.
+async fn ignore_requests(listener: tokio::net::TcpListener, asked: Arc<Notify>) {
+    while let Ok((stream, _)) = listener.accept().await {
+        let asked = Arc::clone(&asked);
+        tokio::spawn(async move {
+            let accepted = spline_wire::accept(stream, &first(), Level::FIRST, PATIENCE).await;
+            let Ok((_sender, mut receiver)) = accepted else { return };
+            while let Ok(Some(frame)) = receiver.next().await {
+                if frame.kind == Kind::ChunkRequest {
+                    asked.notify_one();
+                }
+            }
+        });
+    }
+}
+
+/// A peer may have got writes by a transfer that a former leader has not applied yet. The silent
+/// first peer holds the comparison up while the leadership moves.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scrub_that_has_lost_its_leadership_finds_no_new_difference() {
+    let [old, new] = blocks_with_one_checksum();
+    let mds = Mds::new(3);
+    let (at, _serving) = mds.serve(&reserved()).await;
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("tempdir"));
+    let mut servers = Vec::new();
+    for dir in &dirs {
+        let config = Config { scrub_rate: "0".into(), ..config(dir.path(), at, &reserved()) };
+        servers.push(start_counting(config, &mut Registry::default()).await);
+    }
+
+    let addresses: Vec<_> = servers.iter().map(Chunkserver::wire_address).collect();
+    Client::new(&addresses).ask(ChunkOp::Write, 1, 0, 4096, &new).await.expect("writes");
+    let _ = find(dirs[2].path(), &new).await;
+    find(dirs[1].path(), &new).await(&old);
+
+    servers.remove(0).shutdown().await;
+    let asked = Arc::new(Notify::new());
+    let listener = tokio::net::TcpListener::bind(addresses[0]).await.expect("binds");
+    tokio::spawn(ignore_requests(listener, Arc::clone(&asked)));
+    mds.state.lock().expect("test").successor = Some(2);
+    mds.until("2 leads", |state| state.reports.get(&2)?.leader.then_some(())).await;
+
+    mds.state.lock().expect("test").scrub = Some(pb::Scrub { number: 1, ..pb::Scrub::default() });
+    tokio::time::timeout(PATIENCE, asked.notified()).await.expect("the comparison begins");
+    mds.state.lock().expect("test").successor = Some(3);
+
+    let ended = |state: &State| state.scrubs.get(&2).copied().filter(|report| report.done);
+    let report = mds.until("the check has ended", ended).await;
+    assert_eq!((report.differing_chunks, report.uncompared_chunks), (0, 2));
+    shut_down(&mut servers).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn versions_of_a_block_with_one_checksum_are_told_apart() {
-    let [old, new] =
-        [1, 2].map(|byte| [&[byte; 4092][..], &crc32c(&[byte; 4092]).to_le_bytes()].concat());
+    let [old, new] = blocks_with_one_checksum();
     assert_eq!(crc32c(&old), crc32c(&new));
     let mds = Mds::new(3);
     let (at, _serving) = mds.serve(&reserved()).await;

@@ -65,12 +65,6 @@ fn a_scrub_finds_no_difference_while_a_peer_installs_a_transfer() {
     reach(21_474_837_044, &["scenario.Restore", "step.Scrub", "path.replica_transfer"]);
 }
 
-/// `former-leader-finds-difference`
-#[test]
-fn a_scrub_that_has_lost_its_leadership_finds_no_new_difference() {
-    reach_with([1107, 21_474_837_044], &["step.Scrub", "path.replica_transfer"]);
-}
-
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {
