@@ -8,9 +8,11 @@
 //! procedure in the docs. Must never know: the libraries of the processes.
 
 mod files;
+mod guests;
 
 use anyhow::{Context, bail, ensure};
 use files::Files;
+use guests::Guests;
 use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
@@ -42,6 +44,8 @@ struct Rehearsal<'a> {
     clients: Clients,
     /// Until the level is raised.
     files: Option<Files>,
+    /// On the way there and back.
+    guests: Option<Guests>,
     /// Of the released build, until the level is raised. Level 0 has no backups.
     worker: Option<Process>,
     cluster: Cluster,
@@ -122,7 +126,7 @@ impl<'a> Rehearsal<'a> {
         let clients = Clients::start(&cluster, level)?;
         clients.steady.wait_for_progress(PURGED_AFTER)?;
         let files = (level >= FILES_LEVEL).then(|| Files::start(&cluster, old)).transpose()?;
-        Ok(Self { clients, files, worker, cluster, old, new })
+        Ok(Self { clients, files, guests: None, worker, cluster, old, new })
     }
 
     /// "Skip a release" of docs/install/upgrade.md.
@@ -142,6 +146,7 @@ impl<'a> Rehearsal<'a> {
     }
 
     fn there_and_back(&mut self, level: u64) -> anyhow::Result<()> {
+        self.guests = Some(Guests::start(&self.cluster, self.new)?);
         self.install_mds(self.new)?;
         self.shake("new metadata server", 1)?;
         self.install_chunkserver(0, self.new)?;
@@ -176,6 +181,7 @@ impl<'a> Rehearsal<'a> {
             files.go_back(self.old)?;
         }
         self.shake("back: all old", 1)?;
+        self.guests.take().into_iter().try_for_each(Guests::finish)?;
         check_all_sound(&mut self.cluster)
     }
 
@@ -255,6 +261,7 @@ impl<'a> Rehearsal<'a> {
     fn settle(&self) -> anyhow::Result<()> {
         self.clients.go_on()?;
         self.files.iter().try_for_each(Files::go_on)?;
+        self.guests.iter().try_for_each(Guests::go_on)?;
         wait_until_healthy(&self.cluster)
     }
 
