@@ -22,6 +22,12 @@ pub struct Workload {
     pub depth: u32,
 }
 
+impl Workload {
+    pub(crate) fn only_reads(&self) -> bool {
+        self.rw.ends_with("read")
+    }
+}
+
 /// The workloads of `make bench`.
 pub const WORKLOADS: [Workload; 8] = [
     Workload { name: "4K randread, depth 32", rw: "randread", block_bytes: 4096, depth: 32 },

@@ -70,6 +70,9 @@ struct Args {
     /// Seconds of one run [default: 10 in the part replicated, otherwise 5]
     #[arg(long)]
     seconds: Option<u32>,
+    /// Seconds of one run that writes, in the part replicated [default: as --seconds]
+    #[arg(long)]
+    write_seconds: Option<u32>,
     /// Size of the used part of each volume. It is filled with data before the first round.
     /// The workloads with many volumes and the part clones have sizes of their own
     #[arg(long, default_value_t = 1 << 30)]
@@ -247,9 +250,13 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
     match part {
         "replicated" => {
             let secure = (!args.no_tls).then(|| own.with_tls());
-            let builds = Vec::from_iter(args.builds.iter().cloned().chain(secure).chain([own]));
-            let lineup =
-                replicated::Lineup { peers: &args.peers, has_ceph: !args.no_ceph, builds: &builds };
+            let builds = Vec::from_iter(args.builds.iter().cloned().chain([own]).chain(secure));
+            let lineup = replicated::Lineup {
+                peers: &args.peers,
+                has_ceph: !args.no_ceph,
+                builds: &builds,
+                write_seconds: args.write_seconds,
+            };
             let seconds = args.seconds.unwrap_or(REPLICATED_SECONDS);
             replicated::section(workload, &lineup, &replicated::Run { seconds, ..run })
         }

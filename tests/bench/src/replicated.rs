@@ -115,7 +115,7 @@ impl<'a> Selection<'a> {
     }
 
     fn has_writes(&self) -> bool {
-        !self.pauses.is_empty() || self.workloads.iter().any(|it| !it.rw.ends_with("read"))
+        !self.pauses.is_empty() || self.workloads.iter().any(|it| !it.only_reads())
     }
 }
 
@@ -126,8 +126,10 @@ pub struct Lineup<'a> {
     pub peers: &'a [FioPeer],
     /// Whether Ceph is started, for the workloads of one volume.
     pub has_ceph: bool,
-    /// Builds of Spline. The last one is compared with all other systems.
+    /// Builds of Spline. The last one without TLS is compared with all other systems.
     pub builds: &'a [Build],
+    /// Length of a run that writes, in place of [`Run::seconds`].
+    pub write_seconds: Option<u32>,
 }
 
 /// The extent of the measurement.
@@ -210,12 +212,13 @@ fn start(selection: &Selection<'_>, lineup: &Lineup<'_>, span: u64) -> anyhow::R
     if lineup.has_ceph && count == 1 && !selection.workloads.is_empty() {
         systems.push(System::start_ceph(span)?);
     }
-    for build in lineup.builds {
+    let has_reads = selection.workloads.iter().any(|it| it.only_reads());
+    for build in lineup.builds.iter().filter(|build| has_reads || !build.has_tls) {
         systems.push(System::Ours(Box::new(Volumes::create(build, count, span)?)));
     }
 
     for system in &systems {
-        if selection.has_writes() {
+        if selection.has_writes() && !system.has_tls() {
             system.grow_logs(span)?;
         }
         system.fill(span)?;
@@ -240,7 +243,9 @@ fn tables(selection: &Selection<'_>, lineup: &Lineup<'_>, run: &Run) -> anyhow::
     for workload in &selection.workloads {
         let name = layout.name_of(workload);
         eprintln!("measuring {name}");
-        speeds += &speed::rows(&mut systems, &name, workload, run)?;
+        let seconds = lineup.write_seconds.filter(|_| !workload.only_reads());
+        let timed = Run { seconds: seconds.unwrap_or(run.seconds), ..*run };
+        speeds += &speed::rows(&mut systems, &name, workload, &timed)?;
         costs += &counts::rows(&mut systems, &name, workload, run.span)?;
     }
     if !selection.workloads.is_empty() {

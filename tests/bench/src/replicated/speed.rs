@@ -23,7 +23,7 @@ pub(super) fn rows(
     workload: &Workload,
     run: &Run,
 ) -> anyhow::Result<String> {
-    let sides = Side::all(systems);
+    let sides = Side::of(systems, workload);
     let mut all = vec![Series::default(); sides.len()];
     for at in report::turns(run.rounds, sides.len()) {
         let system = sides[at].prepare(systems)?;
@@ -32,7 +32,7 @@ pub(super) fn rows(
         all[at].push(figures, kernel_counters::machine_seconds()? - before);
     }
 
-    let others = &all[..Side::references(&sides).len()];
+    let others = &all[..Side::references(&Side::all(systems)).len()];
     let mut text = String::new();
     for (side, series) in sides.iter().zip(&all) {
         writeln!(

@@ -26,18 +26,29 @@ pub(super) struct Side {
 }
 
 impl Side {
-    /// Each system over NBD or as fio reaches it, and each of ours also as guests' disks.
+    /// Each system without TLS over NBD or as fio reaches it, and each of ours also as guests'
+    /// disks.
     pub(super) fn all(systems: &[System]) -> Vec<Self> {
         let mut sides = Vec::new();
-        for (at, system) in systems.iter().enumerate() {
-            let name = system.name();
-            sides.push(Self { name: name.into(), system: at, frontend: Frontend::Nbd });
+        for (at, system) in systems.iter().enumerate().filter(|(_, it)| !it.has_tls()) {
+            sides.push(Self { name: system.name().into(), system: at, frontend: Frontend::Nbd });
             if matches!(system, System::Ours(_)) {
-                let name = format!("{name}, a guest's disk");
-                sides.push(Self { name, system: at, frontend: Frontend::Guest });
+                sides.push(Self::guests(system, at));
             }
         }
         sides
+    }
+
+    /// Those, and for reads also guests' disks with TLS.
+    pub(super) fn of(systems: &[System], workload: &Workload) -> Vec<Self> {
+        let secure = systems.iter().enumerate().filter(|(_, it)| it.has_tls());
+        let secure = secure.filter(|_| workload.only_reads()).map(|(at, it)| Self::guests(it, at));
+        Self::all(systems).into_iter().chain(secure).collect()
+    }
+
+    fn guests(system: &System, at: usize) -> Self {
+        let name = format!("{}, a guest's disk", system.name());
+        Self { name, system: at, frontend: Frontend::Guest }
     }
 
     /// The first of `sides`, with which all are compared: those of all systems but the last.
@@ -78,6 +89,10 @@ impl System {
             Self::Ceph { .. } => "Ceph",
             Self::Ours(volumes) => &volumes.build,
         }
+    }
+
+    pub(super) fn has_tls(&self) -> bool {
+        matches!(self, Self::Ours(volumes) if volumes.keys.is_some())
     }
 
     /// Its server processes, as far as they are known.

@@ -46,14 +46,15 @@ pub(super) struct Volumes {
     /// Whether the scrub runs at its usual rate.
     scrubs: bool,
     pub(super) cluster: Cluster,
-    _keys: Option<Keys>,
+    /// Of a cluster with TLS, which they must outlive.
+    pub(super) keys: Option<Keys>,
 }
 
 impl Volumes {
     /// Starts a cluster with `count` empty volumes, exported over NBD. The first is named
     /// `bench`.
     pub(super) fn create(build: &Build, count: usize, bytes: u64) -> anyhow::Result<Self> {
-        let (cluster, _keys) = build.start_with_keys()?;
+        let (cluster, keys) = build.start_with_keys()?;
         let level = cluster.spline(&["cluster", "upgrade"])?["level"].as_u64();
         let level = u32::try_from(level.context("the cluster has no level")?)?;
         occupy_copysets(&cluster, level)?;
@@ -72,8 +73,7 @@ impl Volumes {
 
         let build = build.name.clone();
         let (nbd, guests) = Default::default();
-        let mut volumes =
-            Self { build, names, copysets, nbd, guests, scrubs: true, cluster, _keys };
+        let mut volumes = Self { build, names, copysets, nbd, guests, scrubs: true, cluster, keys };
         volumes.export(Frontend::Nbd)?;
         Ok(volumes)
     }
