@@ -48,7 +48,7 @@ NEXTEST = $(CARGO) nextest run $(ALL)
 LATER_PACKAGES = spline-bench spline-sim spline-e2e spline-fault spline-foreign spline-upgrade
 FIRST_PROGRAMS = smoke nbd vhost link file_messages cluster wal store three_chunkservers services failed_log tree file_server mount
 # It leaves out the modules with these names: they need root, time, other programs, or what a container may refuse.
-LATER_MODULES = (^|::)(system|soak|openssl|landlock_layer)::
+LATER_MODULES = (^|::)(system|soak|openssl|landlock_layer|call_eventfd|rings::queues)::
 FIRST_PACKAGES = $(ALL) $(LATER_PACKAGES:%=--exclude %)
 RUN_TESTS = CARGO="$(CARGO)" JOBS=$(MORE_JOBS) TESTS="$(TESTS)" SKIP='$(LATER_MODULES)' .ci/run-tests
 # The same tests as a filter of nextest, so that make test-all runs each test once.

@@ -64,7 +64,7 @@ impl BorrowedQueue {
         now: Instant,
     ) -> anyhow::Result<Self> {
         check_eventfd(&kick).and(check_eventfd(&call))?;
-        let call = CallEventfd::new(call).context("no asynchronous IO")?;
+        let call = CallEventfd::new(&call).context("no io_uring")?;
         let kick = Doorbell::new(kick)?;
 
         // A segment names its region by this order.
