@@ -282,7 +282,7 @@ impl FastReads {
                 }
             }
         };
-        // The general path measures only its own time, which would hide the wait for a silent server.
+        // The general path measures only its own time, which would hide a silent server.
         if body.is_some() || matches!(setback, Some(Setback::Silent(_))) {
             session.metrics.answered(span.op, read.started.elapsed());
         }
