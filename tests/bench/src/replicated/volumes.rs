@@ -22,7 +22,8 @@ const SETTLING: Duration = Duration::from_millis(500);
 const FILLER: &str = "filler";
 /// The default of a chunkserver's `scrub_rate`.
 const USUAL_SCRUB_RATE: &str = "8M";
-const IDLE_SCRUB_RATE: &str = "16K";
+/// The lowest rate that the command accepts.
+const IDLE_SCRUB_RATE: &str = "1M";
 
 /// How clients reach the volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
