@@ -113,7 +113,7 @@ impl LentVolume {
         epoch: Epoch,
         span: Span,
     ) -> Option<EndedRead> {
-        // That would need a cache of clone bitmaps, which other mounts make stale.
+        // A chunk with a layer needs a cached clone bitmap, which other mounts would make stale.
         if is_layered(&description.layers, span.chunk.index) {
             return None;
         }

@@ -39,7 +39,7 @@ impl Side {
         sides
     }
 
-    /// Those, and for reads also guests' disks with TLS.
+    /// [`Self::all`], and for reads also guests' disks with TLS.
     pub(super) fn of(systems: &[System], workload: &Workload) -> Vec<Self> {
         let secure = systems.iter().enumerate().filter(|(_, it)| it.has_tls());
         let secure = secure.filter(|_| workload.only_reads()).map(|(at, it)| Self::guests(it, at));

@@ -47,7 +47,7 @@ pub(super) struct Volumes {
     /// Whether the scrub runs at its usual rate.
     scrubs: bool,
     pub(super) cluster: Cluster,
-    /// Of a cluster with TLS, which they must outlive.
+    /// The keys of a cluster with TLS. They must outlive the cluster.
     pub(super) keys: Option<Keys>,
 }
 
