@@ -19,6 +19,7 @@ pub mod chunk_map;
 pub(crate) mod chunk_store;
 pub(crate) mod map_history;
 pub mod open_file_limit;
+pub mod part_hash;
 pub mod part_layout;
 pub(crate) mod resource_waits;
 pub mod slab;

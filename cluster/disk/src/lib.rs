@@ -23,7 +23,7 @@ mod thread_pool_engine;
 mod uring_engine;
 
 pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
-pub use checksum::crc32c;
+pub use checksum::{crc32c, xxh3};
 pub use direct_file::{open_direct, wait_for_writes};
 pub use hang_probe::Probe;
 pub use io_thread::{Engine, IoThread};

@@ -54,6 +54,8 @@ impl Level {
     pub const UNSERVED_CUTS: Self = Self::SPACE;
     /// A store in a directory may get a new path.
     pub const STORE_PATHS: Self = Self::SPACE;
+    /// A scrub compares replicas by XXH3.
+    pub const SEEDED_HASHES: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

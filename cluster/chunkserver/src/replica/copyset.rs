@@ -15,12 +15,11 @@ mod tenants;
 
 use crate::replica::grants::Grants;
 use crate::replica::leader_transfer::TransferAttempts;
-use crate::replica::repair::{self, Hashes, Progress, RepairFailure};
+use crate::replica::repair::{self, HashRequest, Hashes, Progress, RepairFailure};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
 use crate::state_machine::fence::FenceTable;
-use crate::store::chunk_map::Parts;
 use crate::store::{MapId, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -202,8 +201,8 @@ impl Copyset {
                 return self.read(command, terms).await;
             }
             ChunkOp::Peek if !payload.is_empty() => {
-                let parts = Parts::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
-                let hashes = Box::pin(self.hashes(repair::peeked(&command), parts)).await;
+                let asked = HashRequest::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
+                let hashes = Box::pin(self.hashes(repair::peeked(&command), asked)).await;
                 Ok(Outcome::Data(vec![hashes.map_err(fault_of_store)?.encode()]))
             }
             ChunkOp::Peek
@@ -260,8 +259,8 @@ impl Copyset {
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn hashes(&self, chunk: MapId, parts: Parts) -> Result<Hashes, StoreError> {
-        Hashes::here(&self.shared, &self.group, chunk, parts).await
+    pub async fn hashes(&self, chunk: MapId, asked: HashRequest) -> Result<Hashes, StoreError> {
+        Hashes::here(&self.shared, &self.group, chunk, asked).await
     }
 
     /// As [`Hashes::there`].
@@ -272,9 +271,9 @@ impl Copyset {
         &self,
         peer: NodeId,
         chunk: MapId,
-        parts: Parts,
+        asked: HashRequest,
     ) -> Result<Hashes, Fault> {
-        Hashes::there(&self.shared, &self.server, peer, chunk, parts).await
+        Hashes::there(&self.shared, &self.server, peer, chunk, asked).await
     }
 
     /// As [`repair::repair`].

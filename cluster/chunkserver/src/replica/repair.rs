@@ -22,7 +22,7 @@
 mod hashes;
 mod transfer_repair;
 
-pub use hashes::Hashes;
+pub use hashes::{HashRequest, Hashes};
 pub use transfer_repair::repair_outgoing;
 
 use crate::replica::server_state::ServerState;

@@ -18,7 +18,9 @@ pub(crate) use findings::FindingTotals;
 use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
+use crate::replica::repair::HashRequest;
 use crate::store::chunk_map::{PARTS, Parts, parts_of};
+use crate::store::part_hash::HashMethod;
 use crate::store::{Chunk, MapId};
 use checked_slots::CheckedSlots;
 use comparison::{bytes_differ, checksums_differ};
@@ -373,10 +375,11 @@ impl Scrub {
             return (0, u64::from(!is_led));
         }
 
-        let mut ours = None;
+        let (method, mut ours) = (HashMethod::at(copyset.shared().level()), None);
         if read.bytes > 0 && status.voters.len() > 1 {
             pass.take(read.bytes).await;
-            let Ok(hashes) = copyset.hashes(chunk, read.parts).await else { return (0, 1) };
+            let asked = HashRequest { parts: read.parts, method };
+            let Ok(hashes) = copyset.hashes(chunk, asked).await else { return (0, 1) };
             ours = Some(hashes);
         }
 
@@ -390,7 +393,8 @@ impl Scrub {
             let mut differs = timeout(COMPARE_LIMIT, checksums_differ(copyset, chunk, peer)).await;
             let by = if differs == Ok(true) { "checksums" } else { "bytes" };
             if let (Ok(false), Some(ours)) = (&differs, &ours) {
-                differs = timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours)).await;
+                differs =
+                    timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours, method)).await;
             }
             // A transfer may have brought the peer writes that a former leader has not applied yet.
             let is_in_doubt = || {

@@ -3,15 +3,16 @@
 //! Called by the copyset, for its own check and for those of its peers. Must not know: what follows
 //! from a difference.
 //!
-//! The request is a peek without length whose payload names the [`Parts`]. Older builds refuse it
-//! as invalid. The answer, little-endian: [`Progress`] | a hash u64 for each of these parts, 0 if
-//! it is not known.
+//! The request is a peek without length. Its payload, little-endian: the [`Parts`] | for XXH3, from
+//! level 7 on, the seed u64. Builds that do not know it refuse it as invalid. The answer:
+//! [`Progress`] | a hash u64 for each of these parts, 0 if it is not known.
 
 use super::{Progress, call};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::chunk::PartHash;
-use crate::store::chunk_map::Parts;
+use crate::store::chunk_map::{PARTS, Parts};
+use crate::store::part_hash::HashMethod;
 use crate::store::{MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use spline_raft::{Group, NodeId};
@@ -22,6 +23,35 @@ use std::time::Duration;
 
 /// Longest wait for a peer, which reads up to a chunk from its disk.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// What is to be hashed of a chunk, and how.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HashRequest {
+    /// The parts.
+    pub parts: Parts,
+    /// Only hashes of the same method can be compared.
+    pub method: HashMethod,
+}
+
+impl HashRequest {
+    fn encode(self) -> Bytes {
+        let mut out = self.parts.encode();
+        if let HashMethod::Xxh3 { seed } = self.method {
+            out.put_u64_le(seed);
+        }
+        out.into()
+    }
+
+    /// Returns `None` for a request of an unknown length.
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        let (parts, seed) = payload.split_at_checked(PARTS.div_ceil(u8::BITS as usize))?;
+        let method = match seed {
+            [] => HashMethod::Sha256,
+            seed => HashMethod::Xxh3 { seed: u64::from_le_bytes(seed.try_into().ok()?) },
+        };
+        Some(Self { parts: Parts::decode(parts)?, method })
+    }
+}
 
 /// Some parts of a chunk on a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,14 +71,14 @@ impl Hashes {
         shared: &Arc<Shared>,
         group: &Group,
         id: MapId,
-        parts: Parts,
+        HashRequest { parts, method }: HashRequest,
     ) -> Result<Self, StoreError> {
         let applied = Progress::of(shared, &group.status()).applied;
         let parts = loop {
             let Some(chunk) = shared.store.visit(id) else {
-                break shared.store.chunk(id, Arc::default()).hashes(parts).await?;
+                break shared.store.chunk(id, Arc::default()).hashes(parts, method).await?;
             };
-            let hashes = chunk.hashes(parts).await?;
+            let hashes = chunk.hashes(parts, method).await?;
             if shared.store.still_has(&chunk) {
                 break hashes;
             }
@@ -66,13 +96,13 @@ impl Hashes {
         server: &ServerState,
         peer: NodeId,
         id: MapId,
-        parts: Parts,
+        request: HashRequest,
     ) -> Result<Self, Fault> {
         let way = server.caller(peer).zip(ChunkRange::new(0, 0));
         let (caller, nothing) = way.ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
         let answer =
-            call(shared, &caller, id, nothing, vec![parts.encode().into()], ANSWER_LIMIT).await?;
-        Self::decode(&answer, parts).ok_or(Fault::Internal)
+            call(shared, &caller, id, nothing, vec![request.encode()], ANSWER_LIMIT).await?;
+        Self::decode(&answer, request.parts).ok_or(Fault::Internal)
     }
 
     /// The parts that both know, and that are not the same in `other`.
@@ -108,8 +138,13 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let parts = Parts::from_iter([1, 255]);
-        assert_eq!(parts.encode(), [2, 0, 0, 1 << 63].map(u64::to_le_bytes).as_flattened());
-        assert_eq!(Parts::decode(&parts.encode()), Some(parts));
+        let golden = [2, 0, 0, 1 << 63, 5].map(u64::to_le_bytes);
+        for (method, words) in [(HashMethod::Sha256, 4), (HashMethod::Xxh3 { seed: 5 }, 5)] {
+            let (request, bytes) = (HashRequest { parts, method }, golden[..words].as_flattened());
+            assert_eq!(request.encode(), bytes);
+            assert_eq!(HashRequest::decode(bytes), Some(request));
+            assert_eq!(HashRequest::decode(&bytes[1..]), None);
+        }
 
         let progress = Progress { applied: 3, begun: 4 };
         let hashes = Hashes { progress, parts: vec![(1, NonZero::new(9)), (255, None)] };

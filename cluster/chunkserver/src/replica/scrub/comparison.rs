@@ -11,10 +11,11 @@
 //! bytes follow.
 
 use crate::replica::copyset::Copyset;
-use crate::replica::repair::{Hashes, Progress};
+use crate::replica::repair::{HashRequest, Hashes, Progress};
 use crate::store::MapId;
 use crate::store::chunk::PIECE_BLOCKS;
 use crate::store::chunk_map::{PART_BLOCKS, Parts};
+use crate::store::part_hash::HashMethod;
 use spline_raft::NodeId;
 use spline_types::Fault;
 use std::time::Duration;
@@ -56,13 +57,14 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
     }
 }
 
-/// Whether a peer has other bytes in one of the parts that are hashed in `ours`. Waits until both
-/// can tell. Only parts that seem to differ are read again.
+/// Whether a peer has other bytes in one of the parts that are hashed in `ours`, by `method`.
+/// Waits until both can tell. Only parts that seem to differ are read again.
 pub(super) async fn bytes_differ(
     copyset: &Copyset,
     chunk: MapId,
     peer: NodeId,
     ours: &Hashes,
+    method: HashMethod,
 ) -> bool {
     let mut ours = ours.clone();
     loop {
@@ -74,7 +76,7 @@ pub(super) async fn bytes_differ(
         .await;
 
         let parts: Parts = ours.parts.iter().map(|(part, _)| *part).collect();
-        let theirs = match copyset.hashes_of(peer, chunk, parts).await {
+        let theirs = match copyset.hashes_of(peer, chunk, HashRequest { parts, method }).await {
             Ok(theirs) => theirs,
             // An older build can only be compared by its checksums.
             Err(Fault::Invalid(_)) => return false,
@@ -103,7 +105,8 @@ pub(super) async fn bytes_differ(
         }
 
         tokio::time::sleep(LOOK_AGAIN).await;
-        ours = until_known(|| async { copyset.hashes(chunk, differing).await.ok() }).await;
+        let again = HashRequest { parts: differing, method };
+        ours = until_known(|| async { copyset.hashes(chunk, again).await.ok() }).await;
     }
 }
 

@@ -14,8 +14,8 @@ use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
     Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within,
 };
+use crate::store::part_hash::HashMethod;
 use crate::store::slot_io::{Address, StoredBlock};
-use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
 use smallvec::{SmallVec, smallvec};
@@ -51,16 +51,9 @@ struct BlockRun {
 type BlockRuns = SmallVec<[BlockRun; 1]>;
 
 /// See [`Chunk::hashes`].
-fn hash_of(runs: &BlockRuns) -> Option<NonZero<u64>> {
-    let mut hash = Context::new(&SHA256);
+fn hash_of(runs: &BlockRuns, method: HashMethod) -> Option<NonZero<u64>> {
     let blocks = runs.iter().flat_map(|run| (run.first..).zip(run.data.chunks_exact(BLOCK)));
-    for (block, bytes) in blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK) {
-        hash.update(&block.to_le_bytes());
-        hash.update(bytes);
-    }
-
-    let is_sound = runs.iter().all(|run| run.is_sound);
-    NonZero::new(hash.finish().as_ref().get_u64_le()).filter(|_| is_sound)
+    NonZero::new(method.hash(blocks)).filter(|_| runs.iter().all(|run| run.is_sound))
 }
 
 /// What is noted before a range is read with one request, to judge the data afterwards.
@@ -180,18 +173,25 @@ impl Chunk {
         Ok(out)
     }
 
-    /// Returns each part with 64 bits of the SHA-256 of its blocks, or with `None` if one of them
-    /// does not match its checksum. Zeros count as holes, because a replica may have filled a hole
-    /// with them. No CRC would do: guests put CRCs into their blocks.
+    /// Returns each part with the hash of its blocks, or with `None` if one of them does not match
+    /// its checksum.
     ///
     /// # Errors
     /// `Short`; `Io`.
-    pub async fn hashes(&self, parts: Parts) -> Result<Vec<PartHash>, StoreError> {
+    pub async fn hashes(
+        &self,
+        parts: Parts,
+        method: HashMethod,
+    ) -> Result<Vec<PartHash>, StoreError> {
         let mut hashes = Vec::new();
         for part in parts.iter() {
             let all = self.load(part as u32 * PART_BLOCKS..(part as u32 + 1) * PART_BLOCKS).await?;
-            // Without SHA instructions, a part would stop the IO thread for milliseconds.
-            hashes.push((part, blocking(move || Ok(hash_of(&all))).await?));
+            let hash = match method {
+                HashMethod::Xxh3 { .. } => hash_of(&all, method),
+                // It would stop the IO thread for too long.
+                HashMethod::Sha256 => blocking(move || Ok(hash_of(&all, method))).await?,
+            };
+            hashes.push((part, hash));
         }
         Ok(hashes)
     }
