@@ -165,7 +165,13 @@ impl Service {
             let frame = tokio::select! {
                 biased;
                 () = &mut stopped => break Ok(()),
-                Some(()) = running.next() => continue,
+                Some(()) = running.next() => {
+                    if sender.queued_bytes() >= spline_wire::BATCH_BYTES {
+                        // Lets the writer send these replies first.
+                        tokio::task::yield_now().await;
+                    }
+                    continue;
+                }
                 left = poll_fn(|cx| fast.poll(cx)), if !fast.is_empty() => {
                     running.extend(left.map(general));
                     continue;

@@ -31,7 +31,7 @@ mod tcp_info;
 pub mod tenant_budget;
 
 pub use access::RoleAcceptor;
-pub use batching::yield_to_ready;
+pub use batching::{BATCH_BYTES, yield_to_ready};
 pub use call::{CallError, Caller, PostedCall, Replied, ReplyList};
 pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
 pub use error::WireError;

@@ -2,6 +2,7 @@
 
 use super::reply_list::Replier;
 use super::{CALLS_MAX, CallError};
+use crate::batching::{BATCH_BYTES, yield_to_ready};
 use crate::connection::{FrameReceiver, FrameSender};
 use crate::error::WireError;
 use crate::frame::{Frame, FrameRef, Kind, Received};
@@ -212,7 +213,13 @@ async fn read_replies(
             biased;
             next = receiver.next_received() => {
                 match next {
-                    Ok(Some(frame)) => shared.answer(frame.request, Ok(frame)),
+                    Ok(Some(frame)) => {
+                        let is_large = frame.payload.len() >= BATCH_BYTES;
+                        shared.answer(frame.request, Ok(frame));
+                        if is_large {
+                            yield_to_ready().await;
+                        }
+                    }
                     Ok(None) => break "peer closed the connection".to_owned(),
                     // The reader is still at a frame boundary, so only this call fails.
                     Err(error @ WireError::Payload { request, .. }) => {
