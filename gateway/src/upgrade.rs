@@ -4,10 +4,10 @@
 //! Called by the service (in the old process) and by `main` (in the new one). The modules in the
 //! order of an upgrade: `launch` (which binary) → `child` (starts it) → `channel` and `protocol`
 //! (how the two processes talk) → `sender` (the old process) and `receiver` (the new one), with
-//! `link_transfer` for both. `drain` ends a session's requests. `version` lists the versions of the
-//! state that is handed over. `rollback` repairs the sessions after a failed upgrade,
-//! `exit_decision` decides what a stop in the middle of an upgrade does, and `oom_score` tells the
-//! kernel which of the two processes to kill if memory runs out.
+//! `link_transfer` for both. `stagger` gives each session its turn, and `drain` ends its requests.
+//! `version` lists the versions of the state that is handed over. `rollback` repairs the sessions
+//! after a failed upgrade, `exit_decision` decides what a stop in the middle of an upgrade does,
+//! and `oom_score` tells the kernel which of the two processes to kill if memory runs out.
 //!
 //! An upgrade has three phases:
 //!
@@ -38,6 +38,7 @@ mod protocol;
 mod receiver;
 mod rollback;
 mod sender;
+mod stagger;
 #[cfg(test)]
 mod tests;
 mod version;

@@ -14,6 +14,7 @@ use super::launch::{self, Launch};
 use super::link_transfer;
 use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
 use super::rollback::Reopening;
+use super::stagger;
 use super::version::StateVersion;
 use crate::clock::monotonic_ns;
 use crate::engine::HandoverState;
@@ -21,7 +22,6 @@ use crate::link::listener::InheritedListener;
 use crate::metrics::Metrics;
 use crate::session::registry::{Held, HeldSession, Registry};
 pub(crate) use error::{Phase, UpgradeError, Why};
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -34,9 +34,6 @@ use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-/// Sessions that are handed over at the same time, so that one with slow requests does not delay
-/// the others.
-const PARALLEL: usize = 32;
 /// Longest wait for the new process to confirm that it serves all that was sent. It takes
 /// milliseconds. If the new process hangs, guests wait, and systemd can not start another gateway
 /// before this one ends.
@@ -370,10 +367,8 @@ impl HandoverSender {
         offered: &[Offered],
         pid: u32,
     ) -> Result<(u32, u32, Duration), Why> {
-        stream::iter(offered)
-            .map(Ok::<_, ChannelError>)
-            .try_for_each_concurrent(PARALLEL, |offered| self.hand_over_session(channel, offered))
-            .await?;
+        let handovers = offered.iter().map(|offered| self.hand_over_session(channel, offered));
+        stagger::run(handovers.map(Box::pin).collect()).await?;
         channel.send(&Message::Finish, &[]).await?;
 
         let mut confirmation = pin!(heard(channel, "taken"));
