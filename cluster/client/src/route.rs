@@ -256,10 +256,14 @@ impl Routes {
         network: &impl Network,
         copysets: &[CopysetId],
     ) -> Result<(), MetaError> {
-        let update = network.routes(copysets).await?;
+        self.apply(network.routes(copysets).await?);
+        Ok(())
+    }
+
+    /// Takes an answer of the metadata server.
+    pub(crate) fn apply(&self, update: RouteUpdate) {
         self.table.write().apply(update);
         self.learned.notify_waiters();
-        Ok(())
     }
 
     /// Asks the metadata server soon, in a background task.

@@ -341,3 +341,6 @@ impl Drop for FastReads {
         self.session.metrics.inflight.dec_by(self.rows.len() as i64);
     }
 }
+
+#[cfg(test)]
+mod tests;
