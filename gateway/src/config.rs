@@ -94,6 +94,9 @@ pub struct Config {
     /// Whether nebds lend the busy virtqueues of the cluster's volumes to this gateway. That is
     /// faster, but guests' descriptors are then parsed in this process, which has the host's key.
     pub lend_queues: bool,
+    /// Whether a thread keeps running between the quick requests of a client that sends one at a
+    /// time.
+    pub busy_poll: bool,
     /// Accepted, but has no effect.
     pub stay_on_processor: bool,
     /// Threads that serve requests. 0: one for two cores.
@@ -145,6 +148,7 @@ impl Default for Config {
             file_io: FileIo::default(),
             lend_files: true,
             lend_queues: true,
+            busy_poll: true,
             stay_on_processor: true,
             threads: 0,
             drain_limit: Duration::from_secs(2),

@@ -102,6 +102,7 @@ fn new_links(
         buffers,
         loops,
         takes_queues: config.lend_queues,
+        polls: config.busy_poll,
         drain_limit: config.drain_limit,
     })
 }

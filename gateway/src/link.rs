@@ -59,6 +59,8 @@ pub(crate) struct Links {
     pub(crate) refusals: refusals::Refusals,
     /// Whether nebds may lend their queues.
     pub(crate) takes_queues: bool,
+    /// Whether links may use busy polling.
+    pub(crate) polls: bool,
     /// How long a link waits for its running requests when the gateway ends or closes the volume.
     pub(crate) drain_limit: Duration,
 }

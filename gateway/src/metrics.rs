@@ -107,6 +107,8 @@ declare_metrics! {
             "Links taken over from the previous process in an upgrade, without a reconnect";
         pub(crate) link_wakeups: Counter
             => "link_wakeups", "Times that a sleeping nebd was woken for answers in its ring";
+        pub(crate) busy_polls: Counter
+            => "busy_polls", "Times that a link has looked for work again instead of sleeping";
         pub(crate) borrowed_queues: Gauge => "borrowed_queues", "Virtqueues that nebds have lent";
         queues_returned: Family<ReasonLabel, Counter>
             => "queues_returned", "Virtqueues that were returned to their nebds, by reason";

@@ -16,6 +16,7 @@
 
 mod borrowed_queue;
 mod borrowed_queues;
+mod busy_polling;
 mod call_eventfd;
 mod handover;
 mod requests;
@@ -36,6 +37,7 @@ use crate::session::throttle::Held;
 use crate::session::{Membership, Session};
 use borrowed_queue::{BorrowedQueue, Fetched, Unusual};
 use borrowed_queues::{BorrowedQueues, Progress, Reason};
+use busy_polling::BusyPolling;
 use call_eventfd::CallEventfd;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -49,6 +51,7 @@ use spline_virtqueue::request::Disk;
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -77,6 +80,8 @@ pub(super) struct RingLink {
     borrowed: BorrowedQueues,
     /// Whether this gateway and the engine take queues.
     takes_queues: bool,
+    /// `None` if this gateway never polls.
+    polling: Option<BusyPolling>,
     /// Requests that wait because of the volume's limits.
     held: Held<(BlockRequest, SharedData)>,
     /// A request that waits for its permit.
@@ -117,6 +122,7 @@ impl RingLink {
             fast: session.engine.fast_reads(),
             borrowed: BorrowedQueues::new(Arc::clone(&links.metrics)),
             takes_queues: links.takes_queues && session.engine.takes_queues(),
+            polling: links.polls.then(|| BusyPolling::new(Instant::now())),
             held: Held::new(&session.throttle),
             waiting: None,
             pieces: Vec::new(),
@@ -225,6 +231,9 @@ impl RingLink {
                 return Err(error.into());
             }
 
+            if self.polls_again(moved, cx, now) {
+                return Ok(Poll::Pending);
+            }
             if !moved && !self.borrowed.listen() && (self.waiting.is_some() || self.ring.sleep()?) {
                 match self.doorbell.poll(cx)? {
                     Poll::Pending => return Ok(Poll::Pending),
@@ -240,6 +249,21 @@ impl RingLink {
         // Lets other tasks run first.
         cx.waker().wake_by_ref();
         Ok(Poll::Pending)
+    }
+
+    /// Ends an iteration. If the link is to poll, has it woken once the thread has looked at its
+    /// other tasks and its sockets.
+    fn polls_again(&mut self, has_moved: bool, cx: &mut Context<'_>, now: Instant) -> bool {
+        let Some(polling) = &mut self.polling else { return false };
+        if has_moved {
+            polling.moved(self.requests.len(), now);
+        }
+        if has_moved || !polling.goes_on(now) {
+            return false;
+        }
+
+        self.metrics.busy_polls.inc();
+        pin!(tokio::task::yield_now()).poll(cx).is_pending()
     }
 
     /// Publishes new answers, and wakes nebd if it sleeps.

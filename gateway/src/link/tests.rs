@@ -423,6 +423,7 @@ impl Links {
             buffers: BufferPool::new(),
             loops: Default::default(),
             takes_queues: true,
+            polls: true,
             drain_limit,
         })
     }
