@@ -97,11 +97,11 @@ struct Args {
     #[arg(long, default_value = "")]
     workload: String,
     /// Another system for the part replicated, such as 'Disk=--ioengine=libaio --direct=1
-    /// --filename=/dev/sdx'. For many volumes, the arguments need {volume}, which stands for the
-    /// numbers 1 to 64. The first --span bytes of volume 1 are overwritten, and up to 96 MiB of
-    /// each. May be given several times
+    /// --filename=/dev/sdx', or a guest's disk as 'Disk=vhost-user:/run/disk'. For many volumes,
+    /// the arguments need {volume}, which stands for the numbers 1 to 64. The first --span bytes of
+    /// volume 1 are overwritten, and up to 96 MiB of each. May be given several times
     #[arg(long = "peer", value_name = "NAME=FIO_ARGUMENTS")]
-    peers: Vec<replicated::FioPeer>,
+    peers: Vec<replicated::RunningPeer>,
     /// Leave Ceph out of the parts replicated and snapshots, and both peers out of the part files
     #[arg(long)]
     no_ceph: bool,

@@ -23,7 +23,7 @@ mod volumes;
 use crate::builds::Build;
 use crate::fio::{self, Job, Length, Workload};
 use paused::Pause;
-pub use peer::FioPeer;
+pub use peer::RunningPeer;
 use spline_harness::Export;
 use spline_types::limits::CHUNK_BYTES;
 use std::fmt::Write;
@@ -123,7 +123,7 @@ impl<'a> Selection<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Lineup<'a> {
     /// Systems that run already.
-    pub peers: &'a [FioPeer],
+    pub peers: &'a [RunningPeer],
     /// Whether Ceph is started, for the workloads of one volume.
     pub has_ceph: bool,
     /// Builds of Spline. The last one without TLS is compared with all other systems.
@@ -180,7 +180,10 @@ pub fn section(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<S
     let selections = Vec::from_iter(layouts.iter().filter_map(|it| Selection::of(it, wanted)));
     // A peer with too few volumes is refused now, and not after minutes.
     for selection in &selections {
-        lineup.peers.iter().try_for_each(|peer| peer.jobs(selection.layout.volumes).map(drop))?;
+        lineup
+            .peers
+            .iter()
+            .try_for_each(|peer| peer.volumes(selection.layout.volumes).map(drop))?;
     }
 
     let mut text = "\n\
@@ -207,7 +210,7 @@ fn start(selection: &Selection<'_>, lineup: &Lineup<'_>, span: u64) -> anyhow::R
 
     let mut systems = Vec::new();
     for peer in lineup.peers {
-        systems.push(System::Peer { name: peer.name.clone(), jobs: peer.jobs(count)? });
+        systems.push(System::Peer { name: peer.name.clone(), volumes: peer.volumes(count)? });
     }
     if lineup.has_ceph && count == 1 && !selection.workloads.is_empty() {
         systems.push(System::start_ceph(span)?);

@@ -2,51 +2,64 @@
 
 use crate::fio::Job;
 use anyhow::ensure;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 /// Stands for the number of a volume, from 1 on.
 const VOLUME: &str = "{volume}";
+/// Precedes the path of a socket.
+const VHOST_USER: &str = "vhost-user:";
 
-/// A system that runs already, and the arguments with which fio reaches its volumes.
+/// A system that runs already, and how its volumes are reached.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FioPeer {
+pub struct RunningPeer {
     pub(super) name: String,
-    arguments: Vec<String>,
+    /// fio's arguments, or a socket behind [`VHOST_USER`].
+    access: String,
 }
 
-impl FromStr for FioPeer {
+/// The volumes of a peer.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum PeerVolumes {
+    Jobs(Vec<Job>),
+    /// Sockets of guests' disks.
+    Disks(Vec<PathBuf>),
+}
+
+impl FromStr for RunningPeer {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.split_once('=').filter(|(name, rest)| {
-            !name.is_empty() && !name.starts_with('-') && rest.starts_with('-')
+        let parts = text.split_once('=').filter(|(name, access)| {
+            let is_known = access.starts_with('-') || access.starts_with(VHOST_USER);
+            !name.is_empty() && !name.starts_with('-') && is_known
         });
-        let (name, arguments) = parts.ok_or(
+        let (name, access) = parts.ok_or(
             "write a name and fio's arguments, such as 'Disk=--ioengine=libaio --direct=1 \
-             --filename=/dev/sdx'",
+             --filename=/dev/sdx', or a name and a socket, such as 'Disk=vhost-user:/run/disk'",
         )?;
-        Ok(Self {
-            name: name.into(),
-            arguments: arguments.split_whitespace().map(String::from).collect(),
-        })
+        Ok(Self { name: name.into(), access: access.into() })
     }
 }
 
-impl FioPeer {
-    /// A job for each of so many volumes.
-    pub(super) fn jobs(&self, volumes: usize) -> anyhow::Result<Vec<Job>> {
+impl RunningPeer {
+    /// So many of its volumes.
+    pub(super) fn volumes(&self, count: usize) -> anyhow::Result<PeerVolumes> {
         ensure!(
-            volumes == 1 || self.arguments.iter().any(|argument| argument.contains(VOLUME)),
+            count == 1 || self.access.contains(VOLUME),
             "the peer has only one volume; put {VOLUME} into its arguments, or add --workload '1 \
-             volume': peer={} volumes={volumes}",
+             volume': peer={} volumes={count}",
             self.name
         );
 
-        let job = |number: usize| {
-            let number = number.to_string();
-            Job(self.arguments.iter().map(|argument| argument.replace(VOLUME, &number)).collect())
+        let each = |text: &str| {
+            Vec::from_iter((1..=count).map(|number| text.replace(VOLUME, &number.to_string())))
         };
-        Ok((1..=volumes).map(job).collect())
+        let job = |text: &String| Job(text.split_whitespace().map(String::from).collect());
+        Ok(match self.access.strip_prefix(VHOST_USER) {
+            Some(socket) => PeerVolumes::Disks(each(socket).iter().map(PathBuf::from).collect()),
+            None => PeerVolumes::Jobs(each(&self.access).iter().map(job).collect()),
+        })
     }
 }
 
@@ -54,24 +67,26 @@ impl FioPeer {
 mod tests {
     use super::*;
 
+    fn two_volumes(text: &str) -> Option<PeerVolumes> {
+        text.parse::<RunningPeer>().expect("parses").volumes(2).ok()
+    }
+
     #[test]
-    fn a_peer_is_a_name_and_arguments() {
-        let peer = FioPeer {
-            name: "A b".into(),
-            arguments: vec!["--ioengine=null".into(), "--thread".into()],
-        };
-        assert_eq!("A b=--ioengine=null  --thread".parse(), Ok(peer));
-        for wrong in ["A", "A=", "=--thread", "--ioengine=null"] {
-            assert!(wrong.parse::<FioPeer>().is_err(), "{wrong}");
+    fn a_peer_is_a_name_with_arguments_or_a_socket() {
+        let jobs = ["--inode=1", "--inode=2"].map(|it| Job(vec![it.into(), "--thread".into()]));
+        let jobs = PeerVolumes::Jobs(jobs.into());
+        assert_eq!(two_volumes("A b=--inode={volume}  --thread"), Some(jobs));
+
+        let disks = PeerVolumes::Disks(vec!["/a b/1".into(), "/a b/2".into()]);
+        assert_eq!(two_volumes("A=vhost-user:/a b/{volume}"), Some(disks));
+
+        for wrong in ["A", "A=", "=--thread", "--ioengine=null", "A=/socket"] {
+            assert!(wrong.parse::<RunningPeer>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn several_volumes_need_the_placeholder() {
-        let jobs = |text: &str| text.parse::<FioPeer>().expect("parses").jobs(2).ok();
-        let expected = ["--inode=1", "--inode=2"].map(|argument| Job(vec![argument.into()]));
-
-        assert_eq!(jobs("A=--inode={volume}"), Some(expected.to_vec()));
-        assert_eq!(jobs("A=--inode=1"), None);
+        assert_eq!(two_volumes("A=--inode=1"), None);
     }
 }

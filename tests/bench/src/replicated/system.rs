@@ -1,17 +1,20 @@
 //! The systems that are compared: how each is started, filled and measured.
 
+use super::peer::PeerVolumes;
 use super::volumes::{Frontend, Volumes};
 use super::{FILL, REPLICAS, fill, grow_logs_of};
-use crate::fio::{self, Job, Length, Measurement, Workload};
+use crate::fio::{self, Length, Measurement, Workload};
+use crate::guest;
 use anyhow::{Context, bail};
 use spline_harness::Ceph;
+use std::path::PathBuf;
 
 /// The only image of Ceph.
 const IMAGE: &str = "bench";
 
 /// A system under test.
 pub(super) enum System {
-    Peer { name: String, jobs: Vec<Job> },
+    Peer { name: String, volumes: PeerVolumes },
     Ceph { cluster: Box<Ceph>, config: String },
     Ours(Box<Volumes>),
 }
@@ -31,7 +34,11 @@ impl Side {
     pub(super) fn all(systems: &[System]) -> Vec<Self> {
         let mut sides = Vec::new();
         for (at, system) in systems.iter().enumerate().filter(|(_, it)| !it.has_tls()) {
-            sides.push(Self { name: system.name().into(), system: at, frontend: Frontend::Nbd });
+            let frontend = match system {
+                System::Peer { volumes: PeerVolumes::Disks(_), .. } => Frontend::Guest,
+                _ => Frontend::Nbd,
+            };
+            sides.push(Self { name: system.name().into(), system: at, frontend });
             if matches!(system, System::Ours(_)) {
                 sides.push(Self::guests(system, at));
             }
@@ -115,7 +122,10 @@ impl System {
     /// Writes the first `span` bytes of each volume.
     pub(super) fn fill(&self, span: u64) -> anyhow::Result<()> {
         match self {
-            Self::Peer { jobs, .. } => fill(jobs, span),
+            Self::Peer { volumes: PeerVolumes::Jobs(jobs), .. } => fill(jobs, span),
+            Self::Peer { volumes: PeerVolumes::Disks(sockets), .. } => {
+                sockets.iter().try_for_each(|socket| guest::write_whole(socket, span))
+            }
             Self::Ceph { config, .. } => fio::fill_image(config, IMAGE, &FILL, span),
             Self::Ours(volumes) => fill(&volumes.jobs(), span),
         }
@@ -130,7 +140,13 @@ impl System {
         length: Length,
     ) -> anyhow::Result<Measurement> {
         match self {
-            Self::Peer { jobs, .. } => fio::run_jobs(jobs, workload, span, length),
+            Self::Peer { volumes: PeerVolumes::Jobs(jobs), .. } => {
+                fio::run_jobs(jobs, workload, span, length)
+            }
+            Self::Peer { volumes: PeerVolumes::Disks(sockets), .. } => {
+                let sockets = Vec::from_iter(sockets.iter().map(PathBuf::as_path));
+                guest::run_many(&sockets, workload, span, length)
+            }
             Self::Ours(volumes) => volumes.run(workload, span, length),
             Self::Ceph { config, .. } => {
                 fio::run_on_image_for(config, IMAGE, workload, span, length)
