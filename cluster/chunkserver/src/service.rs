@@ -165,9 +165,9 @@ impl Service {
             let frame = tokio::select! {
                 biased;
                 () = &mut stopped => break Ok(()),
-                Some(()) = running.next() => {
-                    if sender.queued_bytes() >= spline_wire::BATCH_BYTES {
-                        // Lets the writer send these replies first.
+                Some(replied_bytes) = running.next() => {
+                    if replied_bytes >= spline_wire::BATCH_BYTES {
+                        // Lets the writer send this reply first.
                         tokio::task::yield_now().await;
                     }
                     continue;
@@ -245,18 +245,29 @@ impl Service {
         ended
     }
 
-    async fn chunk_request(&self, left: Left, sender: &FrameSender, peer: &Peer, rights: Rights) {
-        let Call { frame, charge } = match left {
-            Left::Call(call) => call,
-            Left::Reply(reply, charge) => return charge.reply(sender, reply).await,
+    /// Returns the bytes of the reply's payload.
+    async fn chunk_request(
+        &self,
+        left: Left,
+        sender: &FrameSender,
+        peer: &Peer,
+        rights: Rights,
+    ) -> usize {
+        let (reply, charge) = match left {
+            Left::Reply(reply, charge) => (reply, charge),
+            Left::Call(Call { frame, charge }) => {
+                let request = frame.request;
+                let (reply, payload) = self.answer(frame, peer, rights).await;
+                let meta = reply.encode(sender.level());
+                let reply = Frame { kind: Kind::ChunkReply, request, meta, payload };
+                self.metrics.request_bytes.inc_by(reply.payload_bytes() as u64);
+                (reply, charge)
+            }
         };
 
-        let request = frame.request;
-        let (reply, payload) = self.answer(frame, peer, rights).await;
-        self.metrics.request_bytes.inc_by(payload.iter().map(Bytes::len).sum::<usize>() as u64);
-        let frame =
-            Frame { kind: Kind::ChunkReply, request, meta: reply.encode(sender.level()), payload };
-        charge.reply(sender, frame).await;
+        let bytes = reply.payload_bytes();
+        charge.reply(sender, reply).await;
+        bytes
     }
 
     /// Checks what only the copyset knows about the request of a tenant's host.

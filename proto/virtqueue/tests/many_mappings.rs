@@ -23,6 +23,7 @@ fn a_record_is_mapped_beside_more_memory_than_one_guest_may_have() {
         }
     };
 
-    assert!(matches!(refused, MapError::TooMany), "after {} mappings: {refused}", mappings.len());
+    let count = mappings.len();
+    assert!(matches!(refused, MapError::TooMany), "raise `ulimit -Hn`: mapped={count} {refused}");
     QueueRecord::create(8).expect("is mapped");
 }

@@ -2,12 +2,14 @@
 //!
 //! A client with one request at a time spends much of its time on wake-ups. Busy polling saves
 //! those of the gateway, and costs a processor. So a link polls only for such a client, and only
-//! for what came quickly the last time. Pure. Used by the link's `ring`.
+//! for what has lately come quickly. Pure. Used by the link's `ring`.
 
 use std::time::{Duration, Instant};
 
 /// Longest time of polling for one event. KVM polls as long for an idle guest.
 const LIMIT: Duration = Duration::from_micros(200);
+/// So many requests in a row must be quick. One is too few: a flush follows its write at once.
+const QUICK_REQUESTS: u8 = 2;
 
 /// What a link has waited for lately.
 pub(super) struct BusyPolling {
@@ -15,24 +17,24 @@ pub(super) struct BusyPolling {
     moved_at: Instant,
     /// Requests that have been running since.
     running: usize,
-    /// The client's last request came soon after the answer before it.
-    is_client_quick: bool,
+    /// How many requests in a row have come soon after the answer before.
+    quick_requests: u8,
     /// The last lone request was answered soon.
     is_engine_quick: bool,
 }
 
 impl BusyPolling {
     pub(super) fn new(now: Instant) -> Self {
-        Self { moved_at: now, running: 0, is_client_quick: false, is_engine_quick: false }
+        Self { moved_at: now, running: 0, quick_requests: 0, is_engine_quick: false }
     }
 
     /// Notes that requests were taken or answered, and how many run now.
     pub(super) fn moved(&mut self, running: usize, now: Instant) {
         let is_quick = now < self.moved_at + LIMIT;
         match self.running {
-            0 => self.is_client_quick = is_quick,
+            0 if is_quick => self.quick_requests = self.quick_requests.saturating_add(1),
             1 => self.is_engine_quick = is_quick,
-            _ => self.is_client_quick = false,
+            _ => self.quick_requests = 0,
         }
         (self.moved_at, self.running) = (now, running);
     }
@@ -40,11 +42,11 @@ impl BusyPolling {
     /// Whether the next event will probably come soon.
     pub(super) fn goes_on(&self, now: Instant) -> bool {
         let is_expected = match self.running {
-            0 => self.is_client_quick,
-            1 => self.is_client_quick && self.is_engine_quick,
+            0 => true,
+            1 => self.is_engine_quick,
             _ => false,
         };
-        is_expected && now < self.moved_at + LIMIT
+        is_expected && self.quick_requests >= QUICK_REQUESTS && now < self.moved_at + LIMIT
     }
 }
 
@@ -65,7 +67,7 @@ mod tests {
     fn polls(depth: usize, client: Duration, engine: Duration) -> Polls {
         let mut now = Instant::now();
         let (mut polling, mut polls) = (BusyPolling::new(now), Polls::default());
-        for _ in 0..2 {
+        for _ in 0..QUICK_REQUESTS {
             now += client;
             polling.moved(depth, now);
             polls.for_answer = polling.goes_on(now);
@@ -84,5 +86,16 @@ mod tests {
         assert_eq!(polls(1, SOON, LIMIT), Polls { for_answer: false, for_request: true });
         assert_eq!(polls(1, LIMIT, SOON), Polls::default());
         assert_eq!(polls(2, SOON, SOON), Polls::default());
+    }
+
+    #[test]
+    fn a_client_that_pauses_after_each_flush_is_not_polled_for() {
+        let mut now = Instant::now();
+        let mut polling = BusyPolling::new(now);
+        for (waited, running) in [(LIMIT, 1), (SOON, 0), (SOON, 1), (SOON, 0)].repeat(3) {
+            now += waited;
+            polling.moved(running, now);
+            assert!(!polling.goes_on(now));
+        }
     }
 }

@@ -9,32 +9,49 @@
 use io_uring::{IoUring, opcode};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::OnceLock;
+use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Each request ends within the call that submits it.
 const ENTRIES: u32 = 1;
+
+/// Kernels before 5.18 refuse the flag, which has no other purpose here. They would stop the thread
+/// for an RCU grace period to register an eventfd.
+fn new_ring() -> io::Result<IoUring> {
+    IoUring::builder().setup_submit_all().build(ENTRIES)
+}
 
 /// A ring whose completions signal the eventfd.
 pub(super) struct CallEventfd(IoUring);
 
 impl CallEventfd {
-    /// Whether this process may use io_uring.
+    /// Whether this process gets rings. A failure may pass, so only a success is remembered.
     pub(super) fn is_possible() -> bool {
-        static IS_POSSIBLE: OnceLock<bool> = OnceLock::new();
-        let warn = |error| {
+        static HAS_WORKED: AtomicBool = AtomicBool::new(false);
+        static WARNED: Once = Once::new();
+        if HAS_WORKED.load(Ordering::Relaxed) {
+            return true;
+        }
+
+        let Err(error) = new_ring() else {
+            HAS_WORKED.store(true, Ordering::Relaxed);
+            return true;
+        };
+        WARNED.call_once(|| {
             tracing::warn!(
                 %error,
-                "guests are slower, because this gateway may not use io_uring; see \
-                 kernel.io_uring_disabled and the container's seccomp profile"
+                "guests are slower, because this gateway lacks the io_uring of Linux 5.18; see \
+                 kernel.io_uring_disabled and the container's seccomp profile, then run `spline \
+                 gateway upgrade`"
             );
-        };
-        *IS_POSSIBLE.get_or_init(|| IoUring::new(ENTRIES).map_err(warn).is_ok())
+        });
+        false
     }
 
     /// # Errors
     /// If the descriptor is no eventfd, or this process gets no ring.
     pub(super) fn new(eventfd: &OwnedFd) -> io::Result<Self> {
-        let ring = IoUring::new(ENTRIES)?;
+        let ring = new_ring()?;
         ring.submitter().register_eventfd(eventfd.as_raw_fd())?;
         Ok(Self(ring))
     }
