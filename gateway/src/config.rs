@@ -94,7 +94,7 @@ pub struct Config {
     /// Whether nebds lend the busy virtqueues of the cluster's volumes to this gateway. That is
     /// faster, but guests' descriptors are then parsed in this process, which has the host's key.
     pub lend_queues: bool,
-    /// Whether a thread keeps running between the quick requests of a client that sends one at a
+    /// Whether a thread keeps running between the quick requests of a lent queue that has one at a
     /// time.
     pub busy_poll: bool,
     /// Accepted, but has no effect.

@@ -254,7 +254,9 @@ impl RingLink {
     /// Ends an iteration. If the link is to poll, has it woken once the thread has looked at its
     /// other tasks and its sockets.
     fn polls_again(&mut self, has_moved: bool, cx: &mut Context<'_>, now: Instant) -> bool {
-        let Some(polling) = &mut self.polling else { return false };
+        // Without a lent queue, nebd needs a processor for each request, and may wait for this one.
+        let has_queues = !self.borrowed.queues.is_empty();
+        let Some(polling) = self.polling.as_mut().filter(|_| has_queues) else { return false };
         if has_moved {
             polling.moved(self.requests.len(), now);
         }
