@@ -161,7 +161,7 @@ fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly(
 /// Nor has this one.
 #[test]
 fn a_file_system_and_its_snapshots_survive_the_death_of_mounts_and_servers() {
-    let seeds = [4_294_967_304, 4_294_967_297].into_iter().chain(4_294_967_300..4_294_967_310);
+    let seeds = [4_294_967_316, 4_294_967_313].into_iter().chain(4_294_967_300..4_294_967_310);
     reach_with(seeds, &["fault.PowerCutOfBoth", "mount.died", "step.Snapshot"]);
 }
 
