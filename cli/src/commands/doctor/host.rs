@@ -116,8 +116,8 @@ fn io_uring() -> Finding {
         Ok("0") | Err(_) => Finding::ok("io_uring is not switched off"),
         Ok(_) => Finding::warning(
             "io_uring is restricted, and disks are slower without it",
-            "sysctl kernel.io_uring_disabled=0, then restart the chunkservers one at a time, and \
-             run `spline gateway upgrade`",
+            "sysctl kernel.io_uring_disabled=0, and run `spline gateway upgrade`; restart this \
+             host's chunkservers only after `spline cluster maintain HOST` says that it is safe",
         ),
     }
 }
