@@ -4,10 +4,10 @@
 //! Called by the service (in the old process) and by `main` (in the new one). The modules in the
 //! order of an upgrade: `launch` (which binary) → `child` (starts it) → `channel` and `protocol`
 //! (how the two processes talk) → `sender` (the old process) and `receiver` (the new one), with
-//! `link_transfer` for both. `stagger` gives each session its turn, and `drain` ends its requests.
-//! `version` lists the versions of the state that is handed over. `rollback` repairs the sessions
-//! after a failed upgrade, `exit_decision` decides what a stop in the middle of an upgrade does,
-//! and `oom_score` tells the kernel which of the two processes to kill if memory runs out.
+//! `link_transfer` for both. `handover_order` gives each session its turn, and `drain` ends its
+//! requests. `version` lists the versions of the state that is handed over. `rollback` repairs the
+//! sessions after a failed upgrade, `exit_decision` decides what a stop in the middle of an upgrade
+//! does, and `oom_score` tells the kernel which of the two processes to kill if memory runs out.
 //!
 //! An upgrade has three phases:
 //!
@@ -31,6 +31,7 @@ mod channel;
 mod child;
 mod drain;
 mod exit_decision;
+mod handover_order;
 mod launch;
 mod link_transfer;
 mod oom_score;
@@ -38,7 +39,6 @@ mod protocol;
 mod receiver;
 mod rollback;
 mod sender;
-mod stagger;
 #[cfg(test)]
 mod tests;
 mod version;

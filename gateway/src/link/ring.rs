@@ -251,8 +251,8 @@ impl RingLink {
         Ok(Poll::Pending)
     }
 
-    /// Ends an iteration. If the link is to poll, has it woken once the thread has looked at its
-    /// other tasks and its sockets.
+    /// Ends an iteration, and returns whether the link goes on polling. The task is then woken
+    /// again after the thread has run its other tasks and checked its sockets.
     fn polls_again(&mut self, has_moved: bool, cx: &mut Context<'_>, now: Instant) -> bool {
         // Without a lent queue, nebd needs a processor for each request, and may wait for this one.
         let has_queues = !self.borrowed.queues.is_empty();

@@ -13,13 +13,13 @@ use tokio::time::{Instant, timeout};
 const HEAD_START: Duration = Duration::from_millis(1);
 /// After this, the rest begin without turns. A session allocates no segments until it is handed
 /// over.
-const STAGGERED_FOR: Duration = Duration::from_millis(200);
+const TURNS_FOR: Duration = Duration::from_millis(200);
 /// Most handovers at once.
 const PARALLEL: usize = 32;
 
 /// Runs all handovers, until one fails.
 pub(super) async fn run<E>(handovers: Vec<impl Future<Output = Result<(), E>>>) -> Result<(), E> {
-    let (turns, until) = (&Mutex::new(()), Instant::now() + STAGGERED_FOR);
+    let (turns, until) = (&Mutex::new(()), Instant::now() + TURNS_FOR);
     let in_turn = |handover| async move {
         let mut handover = pin!(handover);
         if Instant::now() < until {
@@ -65,6 +65,6 @@ mod tests {
 
         let begun = Instant::now();
         assert_eq!(run((0..SESSIONS).map(handover).collect()).await, Ok(()));
-        assert!(begun.elapsed() < 2 * STAGGERED_FOR, "{:?} of paused time", begun.elapsed());
+        assert!(begun.elapsed() < 2 * TURNS_FOR, "{:?} of paused time", begun.elapsed());
     }
 }

@@ -10,11 +10,11 @@ use super::channel::{Channel, ChannelError};
 use super::child::Child;
 use super::drain::stop;
 use super::exit_decision::{ExitDecision, Outcome};
+use super::handover_order;
 use super::launch::{self, Launch};
 use super::link_transfer;
 use super::protocol::{LEADERS_MAX, Message, Offer, SessionState, Sockets};
 use super::rollback::Reopening;
-use super::stagger;
 use super::version::StateVersion;
 use crate::clock::monotonic_ns;
 use crate::engine::HandoverState;
@@ -368,7 +368,7 @@ impl HandoverSender {
         pid: u32,
     ) -> Result<(u32, u32, Duration), Why> {
         let handovers = offered.iter().map(|offered| self.hand_over_session(channel, offered));
-        stagger::run(handovers.map(Box::pin).collect()).await?;
+        handover_order::run(handovers.map(Box::pin).collect()).await?;
         channel.send(&Message::Finish, &[]).await?;
 
         let mut confirmation = pin!(heard(channel, "taken"));

@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// So much data is passed on before a task turns to more. It is then still in the processor's
-/// cache, and the next process can begin with it.
+/// A task lets this much data be sent before it produces more. The data is then still in the
+/// processor's cache, and the receiver can begin to work on it.
 pub const BATCH_BYTES: usize = 256 << 10;
 
 /// Lets the tasks run that are ready now. tokio's `yield_now` also polls all sockets, which is a

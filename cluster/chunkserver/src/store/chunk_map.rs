@@ -84,6 +84,9 @@ impl FromIterator<usize> for Parts {
 }
 
 impl Parts {
+    /// The length of [`Parts::encode`].
+    pub const ENCODED_BYTES: usize = PARTS / u8::BITS as usize;
+
     /// Returns one bit for each part of a chunk, the first part in the lowest bit.
     pub fn encode(&self) -> Vec<u8> {
         self.0.into_iter().flat_map(u64::to_le_bytes).collect()
@@ -91,7 +94,8 @@ impl Parts {
 
     /// Returns `None` if the length is wrong.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        (bytes.len() == PARTS / 8).then(|| Self(std::array::from_fn(|_| bytes.get_u64_le())))
+        let fits = bytes.len() == Self::ENCODED_BYTES;
+        fits.then(|| Self(std::array::from_fn(|_| bytes.get_u64_le())))
     }
 
     /// Whether `part` is in the set.

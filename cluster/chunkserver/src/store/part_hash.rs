@@ -16,8 +16,8 @@ pub enum HashMethod {
     Sha256,
     /// XXH3 of each block, seeded with its number XOR the hash so far.
     Xxh3 {
-        /// The hash before the first block. It is random, so a difference that one comparison
-        /// misses is found by the next.
+        /// The initial value of the hash. Each comparison draws a new seed, so a collision does
+        /// not hide a difference twice.
         seed: u64,
     },
 }

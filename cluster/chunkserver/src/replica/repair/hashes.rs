@@ -11,7 +11,7 @@ use super::{Progress, call};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::store::chunk::PartHash;
-use crate::store::chunk_map::{PARTS, Parts};
+use crate::store::chunk_map::Parts;
 use crate::store::part_hash::HashMethod;
 use crate::store::{MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
@@ -44,7 +44,7 @@ impl HashRequest {
 
     /// Returns `None` for a request of an unknown length.
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        let (parts, seed) = payload.split_at_checked(PARTS.div_ceil(u8::BITS as usize))?;
+        let (parts, seed) = payload.split_at_checked(Parts::ENCODED_BYTES)?;
         let method = match seed {
             [] => HashMethod::Sha256,
             seed => HashMethod::Xxh3 { seed: u64::from_le_bytes(seed.try_into().ok()?) },
