@@ -7,7 +7,8 @@
 //! `thread_pool_engine` where io_uring is forbidden. `io_thread` runs them. `aligned_buffer` has
 //! the memory that direct IO needs, `direct_file` opens files for it. `service_time` measures the
 //! disk, and `hang_probe` gives it something to measure. `checksum` protects what is stored.
-//! `read_list` is the way into the queue for reads that have no future.
+//! `read_list` is the way into the queue for reads that have no future, `write_batch` for such
+//! writes.
 
 mod aligned_buffer;
 mod checksum;
@@ -21,15 +22,17 @@ mod request;
 mod service_time;
 mod thread_pool_engine;
 mod uring_engine;
+mod write_batch;
 
 pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
 pub use checksum::{crc32c, xxh3};
 pub use direct_file::{open_direct, wait_for_writes};
 pub use hang_probe::Probe;
 pub use io_thread::{Engine, IoThread};
-pub use queue::{Access, AccessKind, DiskQueue};
+pub use queue::{Access, AccessKind, BusyTimes, DiskQueue};
 pub use read_list::{EndedRead, FileRange, ReadList};
 pub use service_time::DiskSpeed;
+pub use write_batch::FileWrite;
 
 #[cfg(test)]
 mod tests;

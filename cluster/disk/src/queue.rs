@@ -5,12 +5,12 @@ use crate::metrics::Metrics;
 use crate::request::{Done, Operation, PendingRequests, Request};
 use crate::service_time::{DiskSpeed, Timing};
 use crate::service_time::{TimingGuard, lock};
+use crate::write_batch::{BatchOutcome, BatchReporter, FileWrite};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use std::fs::File;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -43,6 +43,15 @@ pub struct Access {
     pub bytes: usize,
 }
 
+/// See [`DiskQueue::busy_times`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct BusyTimes {
+    /// A read or a write was under way.
+    pub disk: Duration,
+    /// The thread ran tasks, or waited for a processor meanwhile.
+    pub thread: Duration,
+}
+
 type Lane = mpsc::UnboundedSender<Request>;
 type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + Sync;
 
@@ -54,7 +63,6 @@ type Faults = dyn Fn(Access) -> BoxFuture<'static, io::Result<usize>> + Send + S
 pub struct DiskQueue {
     urgent: Lane,
     others: Lane,
-    is_writing_urgently: Arc<AtomicBool>,
     syncs: Arc<Semaphore>,
     runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
@@ -75,7 +83,6 @@ impl DiskQueue {
         let queue = Self {
             urgent,
             others,
-            is_writing_urgently: Arc::default(),
             syncs: Arc::new(Semaphore::new(SYNCS)),
             runtime,
             metrics: Arc::default(),
@@ -107,6 +114,14 @@ impl DiskQueue {
         self.metrics.service_seconds.set(speed.recent.as_secs_f64());
         self.metrics.silent_seconds.set(speed.silent_for.as_secs_f64());
         speed
+    }
+
+    /// For how long the disk and the IO thread have had work since the start. Waits for neither.
+    pub fn busy_times(&self) -> BusyTimes {
+        BusyTimes {
+            disk: lock(&self.timing).busy_until(Instant::now()),
+            thread: self.runtime.metrics().worker_total_busy_duration(0),
+        }
     }
 
     pub(crate) fn is_unwritten_for(&self, time: Duration) -> bool {
@@ -166,6 +181,47 @@ impl DiskQueue {
         self.write_all(&self.others, file, at, data, false).await
     }
 
+    /// As [`DiskQueue::write`] for each of `writes`, whose memory must be aligned. The caller is
+    /// woken only once, when all have ended.
+    ///
+    /// # Errors
+    /// One of those of the disk. Any part of the data may then be written.
+    pub async fn write_batch(&self, writes: &[FileWrite]) -> io::Result<()> {
+        if self.faults.is_none() && self.write_at_once(writes).await? {
+            return Ok(());
+        }
+
+        // Injected faults and short transfers need the general way.
+        for FileWrite { file, at, data } in writes {
+            self.write(file, *at, data.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether all writes were complete.
+    async fn write_at_once(&self, writes: &[FileWrite]) -> io::Result<bool> {
+        let (caller, outcome) = oneshot::channel();
+        let (reporter, now) = (BatchReporter::new(caller), Instant::now());
+        let mut bytes = 0;
+        for FileWrite { file, at, data } in writes.iter().cloned() {
+            bytes += data.len();
+            let _timing = self.time(AccessKind::Write, data.len(), now);
+            let operation = Operation::Write { data, is_durable: false };
+            let done = Done::Batch(Arc::clone(&reporter));
+            // A request that is not taken leaves the batch incomplete.
+            let _ = self.others.send(Request { file, at, operation, done, _timing });
+        }
+        drop(reporter);
+
+        let BatchOutcome { written_bytes, errors } = outcome.await.unwrap_or_default();
+        self.metrics.writes.inc_by(writes.len() as u64);
+        self.metrics.written_bytes.inc_by(written_bytes as u64);
+        self.metrics.errors.inc_by(errors.len() as u64);
+        // A lack of space passes, so it must not hide another error.
+        let worst = errors.into_iter().min_by_key(|it| it.kind() == io::ErrorKind::StorageFull);
+        worst.map_or(Ok(written_bytes == bytes), Err)
+    }
+
     /// As [`DiskQueue::write`], but the data then survives a power cut.
     ///
     /// # Errors
@@ -180,15 +236,7 @@ impl DiskQueue {
     /// # Errors
     /// Those of the disk.
     pub async fn write_urgent(&self, file: &Arc<File>, at: u64, data: Bytes) -> io::Result<()> {
-        self.is_writing_urgently.store(true, Ordering::Relaxed);
-        let written = self.write_all(&self.urgent, file, at, data, true).await;
-        self.is_writing_urgently.store(false, Ordering::Relaxed);
-        written
-    }
-
-    /// Whether a [`DiskQueue::write_urgent`] is under way.
-    pub fn is_writing_urgently(&self) -> bool {
-        self.is_writing_urgently.load(Ordering::Relaxed)
+        self.write_all(&self.urgent, file, at, data, true).await
     }
 
     /// Makes all writes to a file durable that have ended.

@@ -4,6 +4,7 @@
 use crate::AlignedBuffer;
 use crate::read_list::Reporter;
 use crate::service_time::TimingGuard;
+use crate::write_batch::BatchReporter;
 use bytes::Bytes;
 use std::fs::File;
 use std::io;
@@ -35,6 +36,7 @@ pub(crate) struct Request {
 pub(crate) enum Done {
     Caller(oneshot::Sender<(io::Result<usize>, AlignedBuffer)>),
     List(Reporter),
+    Batch(Arc<BatchReporter>),
 }
 
 /// The requests that wait for an engine. Each has a caller that waits for it, and the callers have
@@ -63,6 +65,7 @@ impl Request {
             // The caller may have stopped waiting.
             Done::Caller(caller) => drop(caller.send((result, buffer))),
             Done::List(reporter) => reporter.report(buffer, result.is_err()),
+            Done::Batch(reporter) => reporter.note(result),
         }
     }
 }

@@ -100,6 +100,8 @@ pub(crate) struct Timing {
     counted: Instant,
     busy: Duration,
     units: u64,
+    /// The busy time of all earlier periods.
+    busy_before: Duration,
     /// The service time of the last period, and whether the disk was busy in it.
     recent: Option<(Duration, bool)>,
     /// The busy time and the units of the healthy periods. Each request weighs the same, so the few
@@ -109,8 +111,18 @@ pub(crate) struct Timing {
 
 impl Timing {
     pub(crate) fn new(now: Instant) -> Self {
-        let (kinds, next, busy, units, recent, past) = Default::default();
-        Self { kinds, next, period_since: now, counted: now, busy, units, recent, past }
+        let (kinds, next, busy, units, busy_before, recent, past) = Default::default();
+        Self {
+            kinds,
+            next,
+            period_since: now,
+            counted: now,
+            busy,
+            units,
+            busy_before,
+            recent,
+            past,
+        }
     }
 
     pub(crate) fn begin(&mut self, kind: AccessKind, bytes: usize, now: Instant) -> Ticket {
@@ -128,6 +140,12 @@ impl Timing {
         requests.done += units;
         requests.last_end = Some(now);
         self.units += if kind == AccessKind::Sync { 0 } else { units };
+    }
+
+    /// The whole time in which reads or writes were pending.
+    pub(crate) fn busy_until(&mut self, now: Instant) -> Duration {
+        self.count_until(now);
+        self.busy_before + self.busy
     }
 
     /// Whether no write is pending, and none has ended for `time`.
@@ -178,6 +196,7 @@ impl Timing {
     fn end_period(&mut self, now: Instant) {
         let length = now - std::mem::replace(&mut self.period_since, now);
         let (busy, units) = (std::mem::take(&mut self.busy), std::mem::take(&mut self.units));
+        self.busy_before += busy;
         let time = busy.div_f64(units.max(1) as f64);
         let is_busy = 3 * busy >= length;
         self.recent = (!busy.is_zero()).then_some((time, is_busy));

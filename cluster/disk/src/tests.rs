@@ -45,6 +45,31 @@ fn more_requests_than_the_ring_holds_are_all_executed() {
 }
 
 #[test]
+fn a_batch_is_written_whole_or_tells_its_worst_error() {
+    with_each_engine(async |queue, file| {
+        let mut data = AlignedBuffer::default();
+        data.extend(&pattern(200));
+        let data = data.freeze();
+        let pair = |at: usize| {
+            let data = data.slice(at..at + 2 * BLOCK);
+            FileWrite { file: Arc::clone(&file), at: at as u64, data }
+        };
+        let mut writes = Vec::from_iter((0..data.len()).step_by(2 * BLOCK).map(pair));
+        for queue in [queue, &queue.with_faults(|_| ready(Ok(BLOCK)))] {
+            file.set_len(0).expect("empties");
+            queue.write_batch(&writes).await.expect("writes");
+            assert!(queue.read(&file, 0, data.len()).await.expect("reads").freeze() == data);
+        }
+
+        let errno = |result: io::Result<()>| Errno::from_io_error(&result.expect_err("fails"));
+        writes[0].file = Arc::new(File::options().write(true).open("/dev/full").expect("opens"));
+        assert_eq!(errno(queue.write_batch(&writes).await), Some(Errno::NOSPC));
+        writes[99].file = Arc::new(File::open("/dev/null").expect("opens"));
+        assert_eq!(errno(queue.write_batch(&writes).await), Some(Errno::BADF));
+    });
+}
+
+#[test]
 fn short_transfers_are_completed() {
     with_each_engine(async |queue, file| {
         let short = queue.with_faults(|_| ready(Ok(BLOCK)));
@@ -93,5 +118,8 @@ fn requests_fail_once_the_thread_has_stopped() {
         let queue = IoThread::start("test", engine).expect("starts").queue().clone();
         let file = Arc::new(tempfile::tempfile().expect("makes"));
         assert!(queue.sync(&file).now_or_never().expect("does not wait").is_err());
+
+        let batch = [FileWrite { file, at: 0, data: AlignedBuffer::zeroed(BLOCK).freeze() }];
+        assert!(queue.write_batch(&batch).now_or_never().expect("does not wait").is_err());
     }
 }

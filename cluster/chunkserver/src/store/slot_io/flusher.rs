@@ -7,17 +7,16 @@
 //! acknowledged, and only the log still has them.
 
 use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
-use super::write_buffer::Round;
-use super::{Address, BLOCK, CHANGED_BYTES, Page, SlotIo};
+use super::write_buffer::{Round, Run};
+use super::{BLOCK, CHANGED_BYTES, Page, SlotIo};
 use crate::blocking::blocking;
 use crate::store::StoreError;
 use crate::store::block_address::PAGE_SUMS;
 use crate::store::checksum::DAMAGED;
 use crate::store::chunk_map::Slot;
 use crate::store::resource_waits::WaitGuard;
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use spline_disk::AlignedBuffer;
+use spline_disk::{AlignedBuffer, FileWrite};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,19 +24,18 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A round begins when so many blocks have gathered, so that most syncs of the log meet no other
-/// write,
-pub(super) const ROUND_BLOCKS: Range<usize> = 256..768;
+/// A round begins when so many blocks have gathered, which the disk writes in a few milliseconds,
+pub(super) const ROUND_BLOCKS: Range<usize> = 64..192;
 /// or so many checksums of large writes,
 pub(super) const ROUND_CHECKSUMS: usize = 16_384;
 /// or when a block has waited this long. Blocks and time are drawn for each round: all replicas get
 /// the same writes, and would otherwise slow the whole quorum at once.
 const ROUND_WAIT: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(150);
-/// Requests that one system call submits. The next ones follow when all have ended. The rest of the
-/// queue is left to reads.
-const BATCH: usize = 48;
-/// The same while the log has a write under way, unless somebody waits for the flusher.
-const BATCH_BESIDE_LOG: usize = 16;
+/// Requests that one system call submits. The next ones follow when all have ended. A sync of the
+/// log waits in the disk behind these, so more would make the slowest writes slower.
+const BATCH: usize = 8;
+/// The same while somebody waits for the flusher. The rest of the queue is left to reads.
+const PRESSED_BATCH: usize = 48;
 /// A round appends to the checksum log from so many checksums on, although nobody waits for them.
 /// That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
@@ -133,7 +131,9 @@ impl Flusher {
             let written = self.write_checksums(pages_first).await?;
             each(io, io.slabs_of(&written), |slot| io.sync(slot)).await?;
         }
-        each(io, 0..runs.len(), |number| write_run(io, runs[number].0, &runs[number].1)).await?;
+        for batch in batches(io, &runs) {
+            despite_shortages(io, || write_runs(io, batch)).await?;
+        }
 
         let pages =
             BTreeSet::from_iter(barriers.iter().flat_map(|barrier| barrier.pages.iter().copied()));
@@ -217,42 +217,62 @@ fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError
     items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> F + Copy + Send + Sync + 'a,
 ) -> BoxFuture<'a, Result<(), StoreError>> {
-    let until_done = move |item| async move {
-        let mut _waiting: Option<WaitGuard<'_>> = None;
-        loop {
-            let shortage = match work(item).await {
-                Err(StoreError::Short(shortage)) => shortage,
-                done => return done,
-            };
-            _waiting = Some(io.waits.enter(shortage));
-            io.progress.notify_waiters();
-            tokio::time::sleep(RETRY).await;
-        }
-    };
-
     let items = Vec::from_iter(items);
     Box::pin(async move {
-        let mut rest = &items[..];
-        while !rest.is_empty() {
-            let gives_way = io.queue.is_writing_urgently() && !io.memory().is_pressed();
-            let size = if gives_way { BATCH_BESIDE_LOG } else { BATCH };
-            let batch;
-            (batch, rest) = rest.split_at(size.min(rest.len()));
-            try_join_all(batch.iter().copied().map(until_done)).await?;
+        for batch in batches(io, &items) {
+            try_join_all(batch.iter().map(|&item| despite_shortages(io, move || work(item))))
+                .await?;
         }
         Ok(())
     })
 }
 
-async fn write_run(io: &SlotIo, first: Address, blocks: &[Bytes]) -> Result<(), StoreError> {
-    // A slab is deleted only if nothing names its slots.
-    if let Some(slab) = io.slabs.find(first.slot()) {
-        let mut data = AlignedBuffer::with_capacity(blocks.len() * BLOCK);
-        blocks.iter().for_each(|block| data.extend(block));
-        io.write(&slab, slab.block_at(first), data.freeze()).await?;
-    }
+/// Splits the items. The size of each batch is decided when it is taken.
+fn batches<'a, T>(io: &'a SlotIo, mut rest: &'a [T]) -> impl Iterator<Item = &'a [T]> {
+    std::iter::from_fn(move || {
+        let size = if io.memory().is_pressed() { PRESSED_BATCH } else { BATCH };
+        rest.split_off(..size.min(rest.len())).filter(|batch| !batch.is_empty())
+    })
+}
 
-    io.memory().buffer.written(first, blocks.len());
+/// Repeats `work` for as long as the machine lacks something for it.
+async fn despite_shortages<F: Future<Output = Result<(), StoreError>>>(
+    io: &SlotIo,
+    work: impl Fn() -> F,
+) -> Result<(), StoreError> {
+    let mut _waiting: Option<WaitGuard<'_>> = None;
+    loop {
+        let shortage = match work().await {
+            Err(StoreError::Short(shortage)) => shortage,
+            done => return done,
+        };
+        _waiting = Some(io.waits.enter(shortage));
+        io.progress.notify_waiters();
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Writes runs to their slots, from one buffer.
+async fn write_runs(io: &SlotIo, runs: &[Run]) -> Result<(), StoreError> {
+    let blocks = || runs.iter().flat_map(|run| &run.blocks);
+    let mut data = AlignedBuffer::with_capacity(blocks().count() * BLOCK);
+    blocks().for_each(|block| data.extend(block));
+    let mut rest = data.freeze();
+
+    let (mut slabs, mut writes) = (Vec::with_capacity(runs.len()), Vec::with_capacity(runs.len()));
+    for Run { first, blocks } in runs {
+        let data = rest.split_to(blocks.len() * BLOCK);
+        // A slab is deleted only if nothing names its slots.
+        let Some(slab) = io.slabs.find(first.slot()) else { continue };
+        let file = io.slabs.file(&slab).await?;
+        writes.push(FileWrite { file, at: slab.block_at(*first), data });
+        slabs.push(slab);
+    }
+    io.queue.write_batch(&writes).await?;
+
+    slabs.iter().for_each(|slab| slab.note_write());
+    let mut memory = io.memory();
+    runs.iter().for_each(|run| memory.buffer.written(run.first, run.blocks.len()));
     io.progress.notify_waiters();
     Ok(())
 }

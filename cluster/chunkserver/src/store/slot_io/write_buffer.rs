@@ -22,8 +22,14 @@ pub(super) struct WriteBuffer {
 /// What the flusher writes at once.
 pub(super) struct Round {
     pub(super) pages_first: BTreeSet<Page>,
-    /// Neighbouring blocks, in the order of the disk.
-    pub(super) runs: Vec<(Address, SmallVec<[Bytes; 1]>)>,
+    /// In the order of the disk.
+    pub(super) runs: Vec<Run>,
+}
+
+/// Neighbouring blocks.
+pub(super) struct Run {
+    pub(super) first: Address,
+    pub(super) blocks: SmallVec<[Bytes; 1]>,
 }
 
 impl WriteBuffer {
@@ -64,15 +70,15 @@ impl WriteBuffer {
         debug_assert!(self.flushing.is_empty());
         self.flushing = std::mem::take(&mut self.gathering);
 
-        let mut runs: Vec<(Address, SmallVec<[Bytes; 1]>)> = Vec::new();
+        let mut runs: Vec<Run> = Vec::new();
         for (at, block) in &self.flushing {
             match runs.last_mut() {
-                Some((first, blocks))
+                Some(Run { first, blocks })
                     if *first + blocks.len() == *at && blocks.len() < RUN_BLOCKS =>
                 {
                     blocks.push(block.clone());
                 }
-                _ => runs.push((*at, smallvec![block.clone()])),
+                _ => runs.push(Run { first: *at, blocks: smallvec![block.clone()] }),
             }
         }
         Round { pages_first: std::mem::take(&mut self.pages_first), runs }
@@ -94,7 +100,7 @@ mod tests {
         let (mut buffer, at) = (WriteBuffer::default(), Address::new(Slot(3), 15));
         [at + 1, at + 3, at].into_iter().for_each(|at| buffer.put(at, "old".into()));
         let lengths = |round: Round| {
-            Vec::from_iter(round.runs.iter().map(|(at, blocks)| (*at, blocks.len())))
+            Vec::from_iter(round.runs.iter().map(|run| (run.first, run.blocks.len())))
         };
         assert_eq!(lengths(buffer.begin_round()), [(at, 2), (at + 3, 1)]);
 

@@ -1,0 +1,55 @@
+//! Writes that end together, for a task that has many and wants no future for each.
+
+use bytes::Bytes;
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::oneshot;
+
+/// Data for a place in a file.
+#[derive(Clone, Debug)]
+pub struct FileWrite {
+    /// The file.
+    pub file: Arc<File>,
+    /// The offset of the first byte.
+    pub at: u64,
+    /// The data.
+    pub data: Bytes,
+}
+
+/// What the writes of a batch have done.
+#[derive(Default)]
+pub(crate) struct BatchOutcome {
+    pub(crate) written_bytes: usize,
+    pub(crate) errors: Vec<io::Error>,
+}
+
+/// Shared by the requests of a batch. It reports when the last request has ended or is dropped.
+pub(crate) struct BatchReporter {
+    outcome: Mutex<BatchOutcome>,
+    caller: Option<oneshot::Sender<BatchOutcome>>,
+}
+
+impl BatchReporter {
+    pub(crate) fn new(caller: oneshot::Sender<BatchOutcome>) -> Arc<Self> {
+        Arc::new(Self { outcome: Mutex::default(), caller: Some(caller) })
+    }
+
+    pub(crate) fn note(&self, result: io::Result<usize>) {
+        let mut outcome = self.outcome.lock().unwrap_or_else(PoisonError::into_inner);
+        match result {
+            Ok(bytes) => outcome.written_bytes += bytes,
+            Err(error) => outcome.errors.push(error),
+        }
+    }
+}
+
+impl Drop for BatchReporter {
+    fn drop(&mut self) {
+        let outcome = self.outcome.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if let Some(caller) = self.caller.take() {
+            // The caller may have stopped waiting.
+            let _ = caller.send(std::mem::take(outcome));
+        }
+    }
+}
