@@ -27,6 +27,9 @@ const CHECKPOINT_LOG_MIN: u64 = 64 << 10;
 const SPARE_CHUNKS_MAX: u64 = 1024;
 /// Longest silence before an election. Guests' writes wait that long.
 const ELECTION_MAX_MS: u64 = 3_600_000;
+/// Longest wait of a second follower. A leader takes one that is silent for twice as long for a
+/// follower that needs help.
+const SECOND_FOLLOWER_WAIT_MAX_MS: u64 = 100;
 /// Checksums take a 1024th of their data. The default cache has a seventh more, for their
 /// bookkeeping and for blocks.
 const DISK_PER_CACHE: u64 = 896;
@@ -89,6 +92,10 @@ pub struct Config {
     /// of a cluster; the first one that registers sets it for good.
     #[serde(deserialize_with = "duration::in_millis")]
     pub election_max_ms: u64,
+    /// How long the follower that a commit does not need may wait for small entries, milliseconds;
+    /// 0: both followers get each entry at once.
+    #[serde(deserialize_with = "duration::in_millis")]
+    pub second_follower_wait_ms: u64,
     /// Log that a copyset may have after its last checkpoint, such as `64M`. With more, a new
     /// checkpoint is made.
     #[serde(deserialize_with = "size::text")]
@@ -134,6 +141,7 @@ impl Default for Config {
             raft_heartbeat_ms: 250,
             election_min_ms: 600,
             election_max_ms: 1000,
+            second_follower_wait_ms: 20,
             checkpoint_log: "64M".into(),
             log_segment: "64M".into(),
             log_segment_min: LOG_SEGMENT_MIN,
@@ -182,6 +190,8 @@ impl Config {
         within("checkpoint_log", self.checkpoint_log()?, CHECKPOINT_LOG_MIN, u64::MAX)?;
         within("spare_chunks", self.spare_chunks.into(), 0, SPARE_CHUNKS_MAX)?;
         within("election_max_ms", self.election_max_ms, 1, ELECTION_MAX_MS)?;
+        let wait_ms = self.second_follower_wait_ms;
+        within("second_follower_wait_ms", wait_ms, 0, SECOND_FOLLOWER_WAIT_MAX_MS)?;
 
         let times = [self.raft_heartbeat_ms, self.election_min_ms, self.election_max_ms];
         ensure!(

@@ -443,6 +443,7 @@ fn raft_config(
         checkpoint_log_bytes: config.checkpoint_log()?,
         snapshot_bytes_per_second: config.snapshot_rate()?,
         is_batching: true,
+        second_follower_wait: Duration::from_millis(config.second_follower_wait_ms),
         wal: WalConfig {
             queue: Some(queue.clone()),
             ..WalConfig::on_disk_of(store::slabs::disk_bytes(&dir)?, config.log_segment()?)

@@ -32,6 +32,7 @@ use crate::hosted_replica::{CAUGHT_UP_ENTRIES, Member, Timing};
 use crate::leader_transfer;
 use crate::metrics::Metrics;
 use crate::network::peers::{Address, Peers};
+use crate::network::second_follower::Deferrals;
 use crate::network::snapshot::Throttle;
 use crate::proposal_quota::{self, ProposalQuota};
 use crate::receiver;
@@ -82,6 +83,9 @@ pub struct RaftConfig {
     /// Saves messages and turns of openraft's core. Followers then apply, and the leader learns
     /// what the slower ones have, up to a heartbeat later.
     pub is_batching: bool,
+    /// In a group of three, the follower that a commit does not need gets small entries in batches,
+    /// at most this much later. Zero: at once.
+    pub second_follower_wait: Duration,
 }
 
 impl RaftConfig {
@@ -100,6 +104,7 @@ impl RaftConfig {
             level: ClusterLevel::default(),
             snapshot_bytes_per_second: 256 << 20,
             is_batching: false,
+            second_follower_wait: Duration::ZERO,
         }
     }
 }
@@ -186,11 +191,16 @@ impl RaftHost {
                 .queue
                 .as_ref()
                 .map_or_else(Handle::current, |queue| queue.runtime().clone());
+            let wait = config.second_follower_wait;
+            let deferrals = (!wait.is_zero()).then(|| {
+                Arc::new(Deferrals::new(config.host, wait, config.level.clone(), metrics.clone()))
+            });
             let state = Arc::new(HostState {
                 id: config.host,
                 timing,
                 checkpoint_log_bytes: config.checkpoint_log_bytes,
                 is_batching: config.is_batching,
+                deferrals,
                 request_quota: RequestQuota::new(share, wal.clone()),
                 wal,
                 level: config.level,
@@ -202,7 +212,6 @@ impl RaftHost {
                 throttle: Arc::new(Throttle::new(config.snapshot_bytes_per_second)),
                 openraft,
                 runtime,
-                tracker: Arc::default(),
                 members: RwLock::default(),
                 changing: tokio::sync::Mutex::new(()),
             });

@@ -29,13 +29,14 @@ use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::network::Factory;
 use crate::network::acks::Acks;
+use crate::network::append_stream::Batching;
 use crate::network::peers::Peers;
+use crate::network::second_follower::{Deferrals, Followers};
 use crate::network::snapshot::{Receivers, Throttle};
 use crate::openraft_instance::Replica;
 use crate::openraft_types::TypeConfig;
 use crate::proposal_quota::ProposalQuota;
 use crate::request_quota::RequestQuota;
-use crate::round_tracker::RoundTracker;
 use crate::state_machine::StateMachine;
 use crate::state_machine::adapter::Adapter;
 use crate::vocabulary::{GroupId, HostId, NodeId};
@@ -55,16 +56,17 @@ pub(crate) struct HostState {
     pub(crate) timing: Timing,
     pub(crate) checkpoint_log_bytes: u64,
     pub(crate) is_batching: bool,
+    /// `None` if both followers get each entry at once.
+    pub(crate) deferrals: Option<Arc<Deferrals>>,
     pub(crate) wal: Wal,
     pub(crate) level: ClusterLevel,
     pub(crate) peers: Arc<Peers>,
     pub(crate) health: Arc<HostHealth>,
-    /// Wakes the clock early, because there is a new group.
+    /// Wakes the clock early, because there is a new group or an election is due.
     pub(crate) wake: Arc<tokio::sync::Notify>,
     pub(crate) request_quota: Arc<RequestQuota>,
     pub(crate) quota: Arc<ProposalQuota>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) tracker: Arc<RoundTracker>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) openraft: Arc<Config>,
     /// Runs the groups and their connections.
@@ -150,6 +152,7 @@ impl HostState {
         let acks = Arc::<Acks>::default();
         let receivers = Arc::<Receivers>::default();
         let promise = Arc::new(Promise::new(self.timing.lease, log.vote()));
+        let followers = self.deferrals.clone().map(|host| Arc::new(Followers::new(id, host)));
         let network = Factory {
             group: id,
             acks: acks.clone(),
@@ -157,7 +160,7 @@ impl HostState {
             promise: promise.clone(),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
-            is_batching: self.is_batching,
+            batching: Batching { is_on: self.is_batching, followers: followers.clone() },
         };
         let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
         let raft = raft.map_err(|fatal| {
@@ -170,6 +173,7 @@ impl HostState {
                 RaftError::Stopped(fatal.to_string())
             }
         })?;
+        followers.inspect(|followers| followers.observe(raft.metrics()));
         // openraft's core answers this after it has published what it recovered. The group's first
         // status must show the members.
         raft.is_initialized().await.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
@@ -192,7 +196,7 @@ impl HostState {
             is_batching: self.is_batching,
             health: self.health.clone(),
             metrics: self.metrics.clone(),
-            tracker: self.tracker.clone(),
+            wake: self.wake.clone(),
         };
         let member = Arc::new(Member::new(host, id, node, replica, log, acks, receivers, promise));
 

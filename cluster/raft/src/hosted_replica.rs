@@ -7,7 +7,6 @@
 
 use crate::held_commit::HeldCommit;
 use crate::openraft_types::{AppendRequest, LogId, Vote};
-use crate::round_tracker::RoundTracker;
 use spline_types::lock::Mutex;
 use std::sync::Arc;
 use std::sync::MutexGuard;
@@ -17,7 +16,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use crate::follower_lease::{Lease, Promise};
 use crate::host_health::HostHealth;
@@ -63,7 +62,8 @@ pub(crate) struct HostParts {
     pub(crate) is_batching: bool,
     pub(crate) health: Arc<HostHealth>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) tracker: Arc<RoundTracker>,
+    /// Wakes the host's clock.
+    pub(crate) wake: Arc<Notify>,
 }
 
 pub(crate) struct Member {
@@ -97,6 +97,9 @@ pub(crate) struct Member {
     pub(crate) renewals: AtomicU64,
     /// When this replica may stand for election again.
     pub(crate) campaign_not_before: Mutex<Option<Moment>>,
+    /// The end of this replica's log when a candidate with a shorter one last asked for a pre-vote.
+    ahead_at: Mutex<Option<LogId>>,
+    wake: Arc<Notify>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
     pub(crate) stopped: AtomicBool,
 }
@@ -116,12 +119,12 @@ impl Member {
         receivers: Arc<Receivers>,
         promise: Arc<Promise>,
     ) -> Member {
-        let HostParts { timing, is_batching, health, metrics, tracker } = host;
+        let HostParts { timing, is_batching, health, metrics, wake } = host;
         Member {
             id,
             node,
             raft: replica.metrics(),
-            rounds: proposal_rounds::start(replica.clone(), tracker, metrics.clone()),
+            rounds: proposal_rounds::start(replica.clone(), metrics.clone()),
             replica,
             log,
             acks,
@@ -139,6 +142,8 @@ impl Member {
             round: tokio::sync::Mutex::new(None),
             renewals: AtomicU64::new(0),
             campaign_not_before: Mutex::default(),
+            ahead_at: Mutex::default(),
+            wake,
             checkpointing: tokio::sync::Mutex::new(()),
             stopped: AtomicBool::new(false),
         }
@@ -294,7 +299,20 @@ impl Member {
         answer
     }
 
+    /// Whether a candidate has asked that lacks the last entries of this replica. That candidate
+    /// can not get this vote, so this replica need not wait for its own turn.
+    pub(crate) fn is_ahead_of_candidate(&self) -> bool {
+        let ahead_at = *self.ahead_at.lock();
+        ahead_at.is_some() && ahead_at == self.log.last()
+    }
+
     pub(crate) async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
+        let last = self.log.last();
+        if request.last_log_id < last {
+            *self.ahead_at.lock() = last;
+            self.wake.notify_one();
+        }
+
         let candidate = NodeId(request.vote.leader_id.node_id);
         if self.leads() || self.promise.withholds(candidate) {
             return Err(self.withheld());

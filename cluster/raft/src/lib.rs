@@ -12,7 +12,7 @@
 //! `host` is the user's handle of `host_state`, which owns a `hosted_replica` for each group.
 //! `receiver` (limited by `request_quota`) and `heartbeats` bring them the messages of peers.
 //! `ticker` is their clock, `follower_lease` what followers have promised their leader.
-//! `held_commit` lets followers apply in batches. `round_tracker` knows the proposals under way.
+//! `held_commit` lets followers apply in batches.
 //! `leader_transfer` gives up leaderships if the host's `host_health` is bad. `checkpoints` keeps
 //! logs short. `network::snapshot` sends whole states to `inbound_snapshot`. `sole_member` lets a
 //! group go on without its quorum. `blob_store` is where the log leaves large data, a `blob`, to
@@ -45,7 +45,6 @@ mod proposal_quota;
 mod proposal_rounds;
 mod receiver;
 mod request_quota;
-mod round_tracker;
 mod sole_member;
 mod state_machine;
 mod ticker;

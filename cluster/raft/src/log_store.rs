@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 
 use crate::codec;
 use crate::openraft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::proposal_quota::Permit;
+use crate::proposal_quota::{EntryCommand, Permit};
 use crate::vocabulary::{GroupId, Hold, LogPosition};
 use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
 use spline_process::clock::Moment;
@@ -331,6 +331,11 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
     Ok(state)
 }
 
+/// Whether its data may lie outside of the log. A bundle may be as long, but never does.
+pub(crate) fn is_large(entry_command: &EntryCommand) -> bool {
+    !entry_command.is_bundle && entry_command.command.payload.len() >= LARGE_BYTES
+}
+
 pub(crate) async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
     let (done, outcome) = WalDone::oneshot();
     send(done);
@@ -414,10 +419,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 last = Some(entry.log_id);
                 if let EntryPayload::Normal(entry_command) = &mut entry.payload {
                     Permit::join(&mut permits, entry_command.permit.take());
-                    // A bundle may be as long, but all of it lies in the log.
-                    if !entry_command.is_bundle
-                        && entry_command.command.payload.len() >= LARGE_BYTES
-                    {
+                    if is_large(entry_command) {
                         large = Some((entry.log_id.index, Moment::now()));
                     }
                 }

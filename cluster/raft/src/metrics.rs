@@ -32,6 +32,10 @@ declare_metrics! {
 
         pub(crate) appends_sent: Counter => "appends_sent", "Append messages sent";
         pub(crate) appends_received: Counter => "appends_received", "Append messages received";
+        pub(crate) appends_deferred: Counter
+            => "appends_deferred", "Batches for which a second follower had to wait";
+        pub(crate) overdue_commits: Counter
+            => "overdue_commits", "Batches sent early because a commit took too long without them";
         pub(crate) entries_sent: Counter => "entries_sent", "Log entries sent to followers";
         pub(crate) elections: Counter
             => "elections", "Elections this host asked for, pre-votes included";

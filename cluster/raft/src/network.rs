@@ -3,9 +3,10 @@
 //!
 //! openraft's replication, vote and snapshot tasks call this to send messages. [`peers`] has the
 //! connections, [`reachability`] knows which peers are lost, [`append_stream`] sends the pipelined
-//! appends, [`snapshot`] whole states. Must never know the replicas of this host: `heartbeats` and
-//! `receiver` do. `bounded`: a stream has at most [`append_stream::WINDOW_MESSAGES`] unanswered
-//! messages, and a silent connection is cut.
+//! appends, [`second_follower`] lets some of them wait for a batch, [`snapshot`] sends whole
+//! states. Must never know the replicas of this host: `heartbeats` and `receiver` do. `bounded`: a
+//! stream has at most [`append_stream::WINDOW_MESSAGES`] unanswered messages, and a silent
+//! connection is cut.
 
 pub(crate) mod acks;
 pub(crate) mod append_stream;
@@ -13,6 +14,7 @@ mod packet_loss;
 pub(crate) mod peers;
 pub(crate) mod reachability;
 mod round_trip;
+pub(crate) mod second_follower;
 pub(crate) mod snapshot;
 
 use std::future::Future;
@@ -40,6 +42,7 @@ use crate::openraft_types::{
 use crate::state_machine::adapter::SnapshotData;
 use crate::vocabulary::{GroupId, NodeId};
 use acks::Acks;
+use append_stream::Batching;
 use peers::{Peer, Peers};
 
 /// Pause of a replication stream after errors.
@@ -61,7 +64,7 @@ pub(crate) struct Factory {
     pub(crate) promise: Arc<Promise>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) throttle: Arc<snapshot::Throttle>,
-    pub(crate) is_batching: bool,
+    pub(crate) batching: Batching,
 }
 
 /// One group's client of one peer.
@@ -73,7 +76,7 @@ pub(crate) struct Client {
     peer: Arc<Peer>,
     peers: Arc<Peers>,
     throttle: Arc<snapshot::Throttle>,
-    is_batching: bool,
+    batching: Batching,
     /// Whether openraft sends only heartbeats here. Other empty appends probe the peer's log.
     is_for_heartbeats: bool,
 }
@@ -90,7 +93,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             peer: self.peers.peer(NodeId(target).host()),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
-            is_batching: self.is_batching,
+            batching: self.batching.clone(),
             is_for_heartbeats: false,
         }
     }
@@ -162,7 +165,8 @@ impl NetStreamAppend<TypeConfig> for Client {
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
             let acks = self.acks.clone();
-            let answers = append_stream::run(self.to, acks, link, metrics, self.is_batching, input);
+            let batching = self.batching.clone();
+            let answers = append_stream::run(self.to, acks, link, metrics, batching, input);
             // openraft purges nothing that a running stream still needs, however slow its peer is.
             let receivers = self.receivers.clone();
             let answers = answers.map(move |answer| match answer {
@@ -277,7 +281,7 @@ mod tests {
             promise: Arc::new(Promise::new(BACKOFF, None)),
             peers: Arc::new(Peers::new(Identity::default(), Role::Chunkserver, metrics)),
             throttle: Arc::new(snapshot::Throttle::new(0)),
-            is_batching: false,
+            batching: Batching::default(),
         }
     }
 

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::proposal_quota::EntryCommand;
-use crate::round_tracker::RoundTicket;
 use crate::vocabulary::{Answer, LogPosition};
 
 /// This crate's openraft. A term may have several leaders (the greater node id wins), which settles
@@ -62,8 +61,6 @@ pub(crate) type MetricsReceiver =
 pub(crate) struct Proposer<T> {
     /// One sender for each command of the entry.
     waiting: Vec<oneshot::Sender<Outcome<T>>>,
-    /// The ticket of the round in which the entry was proposed.
-    pub(crate) ticket: Option<RoundTicket>,
 }
 
 /// The outcome of an entry, shared by all callers that wait for it, and the number of the caller's
@@ -76,7 +73,7 @@ pub(crate) type Proposed = ClientWriteResult<TypeConfig>;
 /// Makes a proposer and the receiver for its outcome.
 pub(crate) fn proposer() -> (Proposer<Proposed>, oneshot::Receiver<Outcome<Proposed>>) {
     let (sender, receiver) = oneshot::channel();
-    (Proposer { waiting: vec![sender], ticket: None }, receiver)
+    (Proposer { waiting: vec![sender] }, receiver)
 }
 
 impl<T> Proposer<T> {

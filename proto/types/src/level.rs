@@ -56,6 +56,8 @@ impl Level {
     pub const STORE_PATHS: Self = Self::SPACE;
     /// A scrub compares replicas by XXH3.
     pub const SEEDED_HASHES: Self = Self::SPACE;
+    /// A copyset's second follower gets small entries in batches.
+    pub const DEFERRED_APPENDS: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

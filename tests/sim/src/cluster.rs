@@ -467,6 +467,7 @@ impl Cluster {
             log_segment: self.plan.log_segment.into(),
             log_segment_min: 0,
             general_read_every: self.plan.fast_paths.general_read_every(),
+            second_follower_wait_ms: self.plan.second_follower_wait_ms,
             scrub_rate: "0".into(),
             ..Default::default()
         }

@@ -19,6 +19,8 @@ const PATHS: &[(&str, &str)] = &[
     ("path.replica_transfer", "spline_raft_snapshots_sent_total"),
     ("path.transferred_item", "spline_raft_snapshot_items_sent_total"),
     ("path.leader_transfer", "spline_raft_handovers_total"),
+    ("path.deferred_append", "spline_raft_appends_deferred_total"),
+    ("path.overdue_commit", "spline_raft_overdue_commits_total"),
     ("path.repair", "spline_chunkserver_blocks_mended_total"),
     ("path.fencing", "spline_client_fenced_copysets_total"),
     ("path.late_command_refused", "spline_chunkserver_fenced_total"),

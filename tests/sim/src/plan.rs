@@ -35,6 +35,8 @@ const SHARING_SEEDS: u64 = 3;
 /// The gateway's cache, by the remainder of the seed. The first holds a sixth of what guests use,
 /// the second all of it.
 const CACHE_BYTES: [u64; 2] = [128 << 10, 256 << 20];
+/// Off, the default, and the limit. There are seven, so that other choices by the seed meet each.
+const SECOND_FOLLOWER_WAITS_MS: [u64; 7] = [0, 20, 20, 100, 20, 2, 100];
 /// When requests fail, in a run whose volumes do not wait. No policy has a shorter time.
 pub(crate) const FAIL_AFTER: Duration = Duration::from_secs(1);
 
@@ -169,6 +171,8 @@ pub(crate) struct Plan {
     /// Of each gateway, for the parents of clones.
     pub(crate) cache_bytes: u64,
     pub(crate) fast_paths: FastPaths,
+    /// The chunkservers' setting of that name.
+    pub(crate) second_follower_wait_ms: u64,
     /// The policy of all volumes.
     pub(crate) on_unavailable: OnUnavailable,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
@@ -255,6 +259,8 @@ impl Plan {
             burst_pause_max: millis(one_of(&[1000, 2000, 4000])),
             readers: usize::from(shares_machines),
             fast_paths: FastPaths::of(seed),
+            second_follower_wait_ms: SECOND_FOLLOWER_WAITS_MS
+                [seed as usize % SECOND_FOLLOWER_WAITS_MS.len()],
             cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
             on_unavailable: OnUnavailable::Wait,
             defeats_checksums,

@@ -29,7 +29,7 @@ const ORDERS: &[(&str, &str)] = &[
         "host leader_transfer ticker host_state group checkpoints heartbeats receiver \
          request_quota hosted_replica sole_member network inbound_snapshot proposal_rounds \
          openraft_instance state_machine log_store entry_bundle codec held_commit follower_lease \
-         host_health openraft_types round_tracker proposal_quota wal blob_store metrics error \
+         host_health openraft_types proposal_quota wal blob_store metrics error \
          vocabulary blob async_runtime",
     ),
     (

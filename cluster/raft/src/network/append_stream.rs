@@ -9,6 +9,9 @@
 //! A stream that batches drops such a message, because the next heartbeat commits too. It also
 //! keeps answers that come after their entry was committed, and gives openraft only the last.
 //!
+//! The stream of a [second follower](super::second_follower) defers small entries. It reads no more
+//! of them until it is released, and then sends all as one message.
+//!
 //! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
 //! it gets a whole window of messages.
 
@@ -17,7 +20,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use spline_wire::Frame;
 use tokio::sync::mpsc;
@@ -25,8 +28,9 @@ use tokio::time::{Instant, Interval, interval_at};
 
 use super::acks::Acks;
 use super::peers::Link;
+use super::second_follower::{Followers, Place, Release};
 use super::{broken, unexpected, unreachable};
-use crate::codec::message::{Reply, Request, To};
+use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
 use crate::follower_lease::Lease;
 use crate::metrics::Metrics;
 use crate::openraft_types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
@@ -58,6 +62,21 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(300);
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
+
+/// How the streams of a group save messages.
+#[derive(Clone, Default)]
+pub(crate) struct Batching {
+    /// See [`RaftConfig::is_batching`](crate::RaftConfig::is_batching).
+    pub(crate) is_on: bool,
+    /// `None` if no follower waits for a batch.
+    pub(crate) followers: Option<Arc<Followers>>,
+}
+
+/// The first message of a second follower's batch.
+struct Deferred {
+    append: AppendRequest,
+    release: Release,
+}
 
 /// A message in flight.
 struct InFlightAppend {
@@ -107,7 +126,10 @@ struct Session<S> {
     metrics: Arc<Metrics>,
     input: S,
     input_ended: bool,
-    is_batching: bool,
+    batching: Batching,
+    /// As of the last message with entries.
+    place: Place,
+    deferred: Option<Deferred>,
     positions: Positions,
     late: Option<LateAnswers>,
     /// A message without entries, and when it is sent if no entries come before.
@@ -136,7 +158,7 @@ pub(crate) fn run<S>(
     acks: Arc<Acks>,
     link: Arc<Link>,
     metrics: Arc<Metrics>,
-    is_batching: bool,
+    batching: Batching,
     input: S,
 ) -> impl Stream<Item = Answer>
 where
@@ -151,7 +173,9 @@ where
         metrics,
         input,
         input_ended: false,
-        is_batching,
+        batching,
+        place: Place::Unranked,
+        deferred: None,
         positions: Positions::default(),
         late: None,
         held: None,
@@ -206,7 +230,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             }
             let fits =
                 self.is_open && self.sent.len() < WINDOW_MESSAGES && self.bytes < WINDOW_BYTES;
-            let room = fits || self.sent.is_empty();
+            let room = (fits || self.sent.is_empty()) && self.deferred.is_none();
             let late = self.late.as_ref().map(|late| late.due);
             let hold = self.held.iter().map(|(_, at)| *at).chain(late).min();
             tokio::select! {
@@ -218,6 +242,11 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 }
                 request = self.input.next(), if !self.input_ended && room => {
                     if let Err(error) = self.accept(request).await {
+                        return Some(Err(broken(error)));
+                    }
+                }
+                append = released(&mut self.deferred) => {
+                    if let Err(error) = self.send_batch(append).await {
                         return Some(Err(broken(error)));
                     }
                 }
@@ -254,7 +283,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             None => self.input_ended = true,
             Some(request)
                 if request.entries.is_empty()
-                    && self.is_batching
+                    && self.batching.is_on
                     && self.positions.is_dispensable(&request) => {}
             Some(request) if request.entries.is_empty() => {
                 // A newer commit position replaces the held one, but keeps its deadline.
@@ -266,10 +295,46 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 // This message carries a commit position at least as new as the held one's, and its
                 // answer covers both.
                 self.held = None;
-                self.send(request).await?;
+                match self.defer(&request) {
+                    Some(release) => self.deferred = Some(Deferred { append: request, release }),
+                    None => self.send(request).await?,
+                }
             }
         }
         Ok(())
+    }
+
+    /// Returns `Some` if a message with entries shall wait for a batch.
+    fn defer(&mut self, append: &AppendRequest) -> Option<Release> {
+        let followers = self.batching.followers.as_ref()?;
+        self.place = followers.place_of(self.to.node);
+
+        let may_wait = self.is_open && self.positions.urgent <= self.positions.sent_commit;
+        let release = may_wait.then(|| followers.defer(self.place, append)).flatten();
+        if release.is_none() {
+            followers.note_sent(append);
+        }
+        release
+    }
+
+    /// Sends a message that was deferred, with the entries that have followed it.
+    async fn send_batch(&mut self, mut batch: AppendRequest) -> Result<(), String> {
+        let next = self.input.next().now_or_never();
+        let Some(Some(mut next)) = next else {
+            self.input_ended = next.is_some();
+            return self.send(batch).await;
+        };
+
+        self.positions.committed = self.positions.committed.max(next.leader_commit);
+        let continues = next.vote == batch.vote
+            && next.prev_log_id == batch.entries.last().map(|entry| entry.log_id);
+        if !continues || batch.entries.len() + next.entries.len() > ENTRIES_MAX as usize {
+            self.send(batch).await?;
+            return self.send(next).await;
+        }
+
+        batch.entries.append(&mut next.entries);
+        self.send(AppendRequest { leader_commit: next.leader_commit, ..batch }).await
     }
 
     fn take(&mut self, (request, frame): (u64, Option<Frame>)) -> Result<(), RpcError> {
@@ -278,6 +343,9 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.request == request) {
             if matches!(reply, Reply::Appended) {
                 self.acks.note(self.to.node, sent.leader, sent.begun);
+                if let Some(followers) = &self.batching.followers {
+                    followers.note_answer(self.to.node, sent.bytes, sent.sent_at.elapsed());
+                }
             }
             sent.reply = Some(reply);
         }
@@ -294,8 +362,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         let positions = &mut self.positions;
         (positions.sent, positions.sent_commit) = (last, append.leader_commit);
         positions.urgent = positions.urgent.max(last_urgent(&append));
-        // Not those of a peer that catches up, or during a change of members.
-        let may_be_late = self.is_batching
+        // Not those of a peer that catches up, or during a change of members. The second follower
+        // waits only while openraft knows that the first has everything.
+        let may_be_late = self.batching.is_on
+            && self.place != Place::First
             && bytes < LATE_BYTES
             && last > append.leader_commit
             && positions.urgent <= append.leader_commit;
@@ -318,6 +388,17 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             reply: None,
         });
         Ok(())
+    }
+}
+
+/// Returns the deferred message when its time has come; never, if there is none. Cancel safe.
+async fn released(deferred: &mut Option<Deferred>) -> AppendRequest {
+    if let Some(Deferred { release, .. }) = deferred {
+        let Err(_dropped) = release.await;
+    }
+    match deferred.take() {
+        Some(deferred) => deferred.append,
+        None => std::future::pending().await,
     }
 }
 

@@ -10,7 +10,7 @@ use super::*;
 use crate::error::ProposeError;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};
-use crate::openraft_types::{AppendRequest, Entry, Membership, Vote, log_id};
+use crate::openraft_types::{AppendRequest, Entry, Membership, Vote, VoteRequest, log_id};
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
 use crate::vocabulary::{Answer, GroupId, LogCommand, LogPosition};
 
@@ -151,6 +151,22 @@ async fn left_with(
         }
     });
     (host, group, address)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_stands_first_once_a_candidate_with_a_shorter_log_has_asked() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let log: [&[&[u64]]; 2] = [&[&[1, 2, 3]], &[&[1, 2, 3]]];
+    let (host, group, _) = left_with(dir.path(), 1, &log).await;
+    let due = || deadline(&host.0, &group.member, &[1, 2, 3].map(NodeId));
+    let in_turn = due();
+
+    for (candidate_has, is_earlier) in [(1, false), (0, true)] {
+        let last = log_id(&LogPosition { term: 1, node: 3, index: candidate_has });
+        let _answer = group.member.pre_vote(VoteRequest::new(Vote::new(2, 2), Some(last))).await;
+        assert_eq!(due() < in_turn, is_earlier);
+    }
+    host.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@ mod batching;
 mod full_log;
 mod machine;
 mod node;
+mod second_follower;
 mod sick_disk;
 
 use std::collections::HashMap;

@@ -3,14 +3,18 @@
 use std::time::Duration;
 
 use spline_disk::{Engine, IoThread};
-use spline_raft::{NodeId, Role, Symptom, Thresholds};
+use spline_raft::{NodeId, RaftConfig, Role, Symptom, Thresholds};
 use tokio::sync::watch;
 
 use crate::node::{Node, bootstrap, dirs, leader, until, write};
 
-/// Runs a test with a group of three, its leader first, and a switch that makes that one's disk
+/// Runs a test with a group of three, its leader first, and for each a switch that makes its disk
 /// hang.
-fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<bool>)) {
+pub(crate) fn with_disks(
+    stall_after: Duration,
+    change: impl Fn(&mut RaftConfig),
+    test: impl FnOnce(&[&Node], &[&watch::Sender<bool>]),
+) {
     let dirs = dirs(3);
     let disks = [(); 3]
         .map(|()| (IoThread::start("io", Engine::Threads).unwrap(), watch::channel(false).0));
@@ -24,7 +28,8 @@ fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<
             }
         });
         let node = Node::start_with(&dirs[at], NodeId(at as u64 + 1), None, |config| {
-            config.wal.queue = Some(queue)
+            config.wal.queue = Some(queue);
+            change(config);
         });
         node.host.set_thresholds(Thresholds { stall_after, ..Thresholds::default() });
         node
@@ -32,11 +37,18 @@ fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<
     let nodes = bootstrap(disks.iter().enumerate().map(start).collect());
 
     let mut all = Vec::from_iter(&nodes);
+    let mut switches = Vec::from_iter(disks.iter().map(|(_, hangs)| hangs));
     write(&all, 1, "old");
     let at = leader(&all);
     all.swap(0, at);
-    test(&all, &disks[at].1);
-    disks[at].1.send_replace(false);
+    switches.swap(0, at);
+    test(&all, &switches);
+    switches.iter().for_each(|hangs| _ = hangs.send_replace(false));
+}
+
+/// The same with only the leader's switch.
+fn with_group(stall_after: Duration, test: impl FnOnce(&[&Node], &watch::Sender<bool>)) {
+    with_disks(stall_after, |_| {}, |nodes, switches| test(nodes, switches[0]));
 }
 
 #[test]

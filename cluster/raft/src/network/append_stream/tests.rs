@@ -1,15 +1,18 @@
 //! A stream over an in-memory connection, with paused time: which messages the peer gets, and when.
 
 use futures_util::stream::BoxStream;
-use openraft::{Entry, EntryPayload};
+use openraft::type_config::TypeConfigExt;
+use openraft::{Entry, EntryPayload, RaftMetrics};
 use prometheus_client::registry::Registry;
+use spline_types::{ClusterLevel, Level};
 use spline_wire::{FrameReceiver, FrameSender};
 use tokio::io::{duplex, split};
 
 use super::*;
 use crate::codec::message::Request;
 use crate::network::reachability::Reachability;
-use crate::openraft_types::Vote;
+use crate::network::second_follower::Deferrals;
+use crate::openraft_types::{Membership, StoredMembership, Vote};
 use crate::vocabulary::{GroupId, HostId, NodeId};
 
 const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };
@@ -40,7 +43,11 @@ impl Peer {
         Self::start_with(false).await
     }
 
-    async fn start_with(is_batching: bool) -> Peer {
+    async fn start_with(is_on: bool) -> Peer {
+        Self::start_as(Batching { is_on, followers: None }).await
+    }
+
+    async fn start_as(batching: Batching) -> Peer {
         let (near, far) = duplex(1 << 16);
         let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
         let (near, far) = tokio::join!(
@@ -56,7 +63,7 @@ impl Peer {
             Some((input.recv().await?, input))
         }));
         let to = To { group: GroupId(7), node: NodeId(2) };
-        let answers = run(to, Arc::default(), link, metrics, is_batching, input);
+        let answers = run(to, Arc::default(), link, metrics, batching, input);
         Peer { requests, sender, receiver, answers: Box::pin(answers), begun: Instant::now() }
     }
 
@@ -201,4 +208,33 @@ async fn late_answers_come_as_one() {
 
     assert!(matches!(peer.answers.next().await, Some(Ok(Ok(Some(id)))) if id.index == 6));
     assert!(peer.begun.elapsed() <= LATE_HOLD + TICK);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_follower_gets_what_has_gathered_as_one_message() {
+    const WAIT: Duration = Duration::from_millis(20);
+    // The next host after this leader is 4, so the peer, 2, is the second follower.
+    let (mut raft, voters) = (RaftMetrics::<TypeConfig>::new_initial(3), [2, 3, 4]);
+    let members = Membership::new_with_defaults(vec![voters.into()], []);
+    raft.membership_config = Arc::new(StoredMembership::new(None, members));
+    raft.replication = Some(voters.map(|voter| (voter, None)).into());
+
+    let metrics = Arc::new(Metrics::register(&mut Registry::default()));
+    let host = Deferrals::new(HostId(3), WAIT, ClusterLevel::new(Level::DEFERRED_APPENDS), metrics);
+    let followers = Arc::new(Followers::new(GroupId(7), Arc::new(host)));
+    followers.observe(TypeConfig::watch_channel(raft).1);
+    let mut peer = Peer::start_as(Batching { is_on: true, followers: Some(followers) }).await;
+
+    peer.give(commands(3, 4..5));
+    let (number, _, waited) = peer.next().await;
+    assert!(waited <= TICK, "the first message of a stream probes the peer");
+    assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(_)))));
+
+    peer.give(commands(4, 5..6));
+    assert!(peer.is_silent(WAIT / 2).await);
+    peer.give(commands(7, 6..9));
+    let (_, got, waited) = peer.next().await;
+    let indexes = Vec::from_iter(got.entries.iter().map(|entry| entry.log_id.index));
+    assert_eq!((indexes, got.leader_commit.map(|id| id.index)), (vec![5, 6, 7, 8], Some(7)));
+    assert!(waited >= WAIT && waited <= WAIT + 2 * TICK, "{waited:?}");
 }

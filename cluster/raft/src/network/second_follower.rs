@@ -1,0 +1,209 @@
+//! Lets the second follower of a group get small entries in batches.
+//!
+//! A commit needs only the leader and one follower. So `append_stream` asks here whether its peer
+//! is the other follower, and then sends nothing until the host's [`backlog`] releases it. That
+//! saves a message, a sync and several wake-ups for most entries. [`ranking`] says which follower
+//! is the first.
+//!
+//! To Raft this is a slow network, so no invariant depends on it. Must not know: what an entry
+//! means.
+
+mod backlog;
+mod ranking;
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{EntryPayload, RaftMetrics};
+use spline_types::lock::Mutex;
+use spline_types::{ClusterLevel, Level};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::log_store::is_large;
+use crate::metrics::Metrics;
+use crate::openraft_types::{AppendRequest, MetricsReceiver, TypeConfig, command_bytes};
+use crate::vocabulary::{GroupId, HostId, NodeId};
+use backlog::{Backlog, Positions, Tick};
+use ranking::Ranking;
+
+/// Ends when a deferred append is to be sent.
+pub(crate) type Release = oneshot::Receiver<Infallible>;
+
+/// The deferred appends of all groups that a host leads.
+pub(crate) struct Deferrals {
+    state: Mutex<State>,
+    level: ClusterLevel,
+    metrics: Arc<Metrics>,
+}
+
+struct State {
+    ranking: Ranking,
+    backlog: Backlog<WaitingStream>,
+    /// Whether the task of [`Deferrals::run_timer`] exists.
+    has_timer: bool,
+}
+
+/// A stream in the backlog. Dropping this releases the stream.
+struct WaitingStream {
+    raft: MetricsReceiver,
+    _release: oneshot::Sender<Infallible>,
+}
+
+impl WaitingStream {
+    fn positions(&self) -> Positions {
+        let raft = self.raft.borrow_watched();
+        Positions {
+            last: raft.last_log_index,
+            committed: raft.cluster_committed.map(|id| id.index),
+        }
+    }
+}
+
+impl Deferrals {
+    /// A stream waits for `wait` at most.
+    pub(crate) fn new(
+        host: HostId,
+        wait: Duration,
+        level: ClusterLevel,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let state =
+            State { ranking: Ranking::new(host), backlog: Backlog::new(wait), has_timer: false };
+        Self { state: Mutex::new(state), level, metrics }
+    }
+
+    /// One timer serves all groups. It runs until no stream waits.
+    async fn run_timer(self: Arc<Self>) {
+        loop {
+            let next = {
+                let mut state = self.state.lock();
+                match state.backlog.tick(Instant::now(), WaitingStream::positions) {
+                    Tick::Again(at) => at,
+                    ended => {
+                        self.metrics.overdue_commits.inc_by((ended == Tick::Overdue).into());
+                        state.has_timer = false;
+                        return;
+                    }
+                }
+            };
+            tokio::time::sleep_until(next).await;
+        }
+    }
+}
+
+/// What a follower's stream is to its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Place {
+    /// Commits rely on its answers.
+    First,
+    /// Commits can do without it, as long as the leader and the first follower keep up.
+    Second { first: HostId, are_others_current: bool },
+    /// The group has other members than three voters, or the level is too low.
+    Unranked,
+}
+
+/// The followers of one group, while this replica leads it.
+pub(crate) struct Followers {
+    group: GroupId,
+    host: Arc<Deferrals>,
+    raft: OnceLock<MetricsReceiver>,
+}
+
+impl Followers {
+    pub(crate) fn new(group: GroupId, host: Arc<Deferrals>) -> Self {
+        Self { group, host, raft: OnceLock::new() }
+    }
+
+    /// Gives it the group's state, which exists only after the network.
+    pub(crate) fn observe(&self, raft: MetricsReceiver) {
+        self.raft.get_or_init(|| raft);
+    }
+
+    pub(crate) fn place_of(&self, follower: NodeId) -> Place {
+        let raft = self.raft.get().filter(|_| self.host.level.get() >= Level::DEFERRED_APPENDS);
+        let other = raft.and_then(|raft| OtherFollower::of(&raft.borrow_watched(), follower));
+        let Some(OtherFollower { node, are_others_current }) = other else {
+            return Place::Unranked;
+        };
+
+        let first = self.host.state.lock().ranking.first_of(follower.host(), node.host());
+        if first == follower.host() {
+            return Place::First;
+        }
+        Place::Second { first, are_others_current }
+    }
+
+    /// Returns `Some` if a stream in this `place` shall keep `append` back, and all that follows.
+    pub(crate) fn defer(&self, place: Place, append: &AppendRequest) -> Option<Release> {
+        let Place::Second { first, are_others_current: true } = place else { return None };
+        let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?.clone();
+
+        let (_release, release) = oneshot::channel();
+        let mut state = self.host.state.lock();
+        let (stream, usual) = (WaitingStream { raft, _release }, state.ranking.time_of(first));
+        if !state.backlog.add(self.group, stream, usual, Instant::now()) {
+            return None;
+        }
+
+        if !std::mem::replace(&mut state.has_timer, true) {
+            tokio::spawn(Arc::clone(&self.host).run_timer().boxed());
+        }
+        self.host.metrics.appends_deferred.inc();
+        Some(release)
+    }
+
+    /// Notes an append that was not deferred. The other follower may be waiting for its entries.
+    pub(crate) fn note_sent(&self, append: &AppendRequest) {
+        let mut state = self.host.state.lock();
+        match small_bytes(append) {
+            Some(bytes) => state.backlog.grow(bytes),
+            None => state.backlog.release(self.group),
+        }
+    }
+
+    /// Notes how long a follower took to accept an append of so many bytes.
+    pub(crate) fn note_answer(&self, follower: NodeId, bytes: usize, took: Duration) {
+        self.host.state.lock().ranking.note(follower.host(), bytes, took);
+    }
+}
+
+/// The third member of a group, beside the leader and one follower.
+struct OtherFollower {
+    node: NodeId,
+    /// Whether it and the leader's own log have all that is committed.
+    are_others_current: bool,
+}
+
+impl OtherFollower {
+    /// `None` unless the group has three voters and no other members.
+    fn of(raft: &RaftMetrics<TypeConfig>, follower: NodeId) -> Option<Self> {
+        let [voters] = &raft.membership_config.membership().get_joint_config()[..] else {
+            return None;
+        };
+        let synced = raft.replication.as_ref()?;
+        let is_voter = |node| voters.contains(&node);
+        if voters.len() != 3 || synced.len() != 3 || !is_voter(raft.id) || !is_voter(follower.0) {
+            return None;
+        }
+
+        let other = *voters.iter().find(|node| ![raft.id, follower.0].contains(node))?;
+        let is_current = |node| synced.get(&node).is_some_and(|has| *has >= raft.cluster_committed);
+        Some(Self {
+            node: NodeId(other),
+            are_others_current: is_current(raft.id) && is_current(other),
+        })
+    }
+}
+
+/// The bytes of an append that may wait. Large data gains nothing by a batch, and followers must
+/// learn of new leaders and members at once.
+fn small_bytes(append: &AppendRequest) -> Option<usize> {
+    let is_small = |payload: &_| matches!(payload, EntryPayload::Normal(it) if !is_large(it));
+    let bytes = append.entries.iter().map(command_bytes).sum();
+    let all_are_small = append.entries.iter().all(|entry| is_small(&entry.payload));
+    (all_are_small && bytes < backlog::BYTES).then_some(bytes)
+}
