@@ -21,6 +21,8 @@ pub struct Build {
     pub(crate) dir: Option<PathBuf>,
     /// Number of copysets; `None`: the build's default.
     pub(crate) copysets: Option<u32>,
+    /// Number of chunkservers; `None`: three.
+    pub(crate) chunkservers: Option<usize>,
     /// Whether its processes are hosts of their own, which speak TLS.
     pub(crate) has_tls: bool,
 }
@@ -38,14 +40,14 @@ impl FromStr for Build {
         };
 
         let dir = Path::new(dir).canonicalize().map_err(|error| format!("{error}: dir={dir}"))?;
-        Ok(Self { name: name.into(), dir: Some(dir), copysets, has_tls: false })
+        Ok(Self { name: name.into(), dir: Some(dir), copysets, chunkservers: None, has_tls: false })
     }
 }
 
 impl Build {
     /// The build that the benchmark belongs to.
     pub fn own(copysets: Option<u32>) -> Self {
-        Self { name: "Spline".into(), dir: None, copysets, has_tls: false }
+        Self { name: "Spline".into(), dir: None, copysets, chunkservers: None, has_tls: false }
     }
 
     /// The same build with TLS on all connections.
@@ -73,7 +75,10 @@ impl Build {
 
     fn shape(&self) -> anyhow::Result<Shape> {
         ensure_real_disk()?;
+        let initial = |count| &*format!("initial_chunkservers = {count}\n").leak();
         Ok(Shape {
+            chunkservers: self.chunkservers,
+            mds_config: self.chunkservers.map_or("", initial),
             default_settings: true,
             copysets: self.copysets,
             build: self.dir.clone(),
@@ -104,6 +109,7 @@ mod tests {
             name: "old".into(),
             dir: Some("/".into()),
             copysets,
+            chunkservers: None,
             has_tls: false,
         };
         assert_eq!("old=/".parse(), Ok(build(None)));

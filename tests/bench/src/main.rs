@@ -24,8 +24,9 @@ use std::process::Command;
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 33] = [
+const PARTS: [&str; 34] = [
     "replicated",
+    "scale",
     "hosts",
     "clones",
     "sustained",
@@ -67,7 +68,7 @@ struct Args {
     /// Number of rounds. The tables contain medians.
     #[arg(long, default_value_t = 5)]
     rounds: u32,
-    /// Seconds of one run [default: 10 in the part replicated, otherwise 5]
+    /// Seconds of one run [default: 10 in the parts replicated and scale, otherwise 5]
     #[arg(long)]
     seconds: Option<u32>,
     /// Seconds of one run that writes, in the part replicated [default: as --seconds]
@@ -79,6 +80,7 @@ struct Args {
     span: u64,
     /// Measure only this part: file, cluster, vhost (a guest's disk on a file), ceph (images of
     /// Ceph RBD), replicated (our cluster beside Ceph and each --peer, with 1, 16 and 64 volumes),
+    /// scale (the cost of a request with 3, 12 and 24 chunkservers),
     /// hosts (three network namespaces with TLS; needs root), clones (50 read their parent),
     /// sustained (minutes of random writes), failover (pauses when a leader is killed), grey (one
     /// sick disk, link or host, beside Ceph; needs root), upgrade (pauses of guests when the
@@ -260,6 +262,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
             let seconds = args.seconds.unwrap_or(REPLICATED_SECONDS);
             replicated::section(workload, &lineup, &replicated::Run { seconds, ..run })
         }
+        "scale" => replicated::scale::section(&own, args.seconds.unwrap_or(REPLICATED_SECONDS)),
         "hosts" => hosts::section(workload, &builds, &run),
         "clones" => replicated::clones::section(&builds, &run),
         "sustained" => {

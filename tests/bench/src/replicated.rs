@@ -6,14 +6,15 @@
 //! kernel share the work differently in each system.
 //!
 //! `system` starts what is compared, with `peer` and `volumes`. `speed`, `counts` and `paused` each
-//! measure one table. [`clones`], [`layers`], [`snapshots`] and [`sustained`] are parts of their
-//! own.
+//! measure one table. [`clones`], [`layers`], [`scale`], [`snapshots`] and [`sustained`] are parts
+//! of their own.
 
 pub mod clones;
 mod counts;
 pub mod layers;
 mod paused;
 mod peer;
+pub mod scale;
 pub mod snapshots;
 mod speed;
 pub mod sustained;

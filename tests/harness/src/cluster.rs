@@ -95,7 +95,8 @@ pub struct Shape {
     pub metadata_servers: Option<usize>,
     /// Metadata servers are reached through proxies, see [`Cluster::cut_off`].
     pub partitioned: bool,
-    /// Number of chunkservers, at most three; `None`: three.
+    /// Number of chunkservers; `None`: three. Those beyond three have no proxies, and no settings
+    /// but `chunkserver_config`.
     pub chunkservers: Option<usize>,
     /// Directory with the binaries of another build, with which the first servers, the gateway and
     /// all nebds start.
@@ -141,8 +142,8 @@ impl Cluster {
         let (mut chunkservers, mut chunkserver_addresses) = (Vec::new(), Vec::new());
         let hold = Arc::new(Hold::default());
         let chunkserver_settings = if shape.default_settings { "" } else { SMALL_CHUNKSERVER };
-        let count = shape.chunkservers.unwrap_or(CHUNKSERVERS);
-        ensure!(count <= CHUNKSERVERS, "add further chunkservers later: chunkservers={count}");
+        let wanted = shape.chunkservers.unwrap_or(CHUNKSERVERS);
+        let count = wanted.min(CHUNKSERVERS);
         let metrics_addresses = addresses[CHUNKSERVERS + 1..=CHUNKSERVERS + count].to_vec();
         for (at, listen) in addresses[1..=count].iter().enumerate() {
             let number = at + 1;
@@ -200,6 +201,9 @@ impl Cluster {
             first_data_dir: shape.first_data_dir.clone(),
             dir,
         };
+        for zone in count + 1..=wanted {
+            cluster.prepare_chunkserver(None, zone, shape.chunkserver_config)?;
+        }
         if let Some(build) = &shape.build {
             let all = [&mut cluster.mds, &mut cluster.gateway]
                 .into_iter()
