@@ -201,6 +201,9 @@ pub(crate) enum Command {
     /// Show the busiest volumes and the slowest disks of the cluster, every second, until q is
     /// pressed
     Top(crate::commands::top::Top),
+    /// Measure the cluster from this host, on a volume that is made for that and then deleted.
+    /// Guests are slower meanwhile
+    Bench(crate::commands::bench::Bench),
     /// Run a whole cluster in one process, with a volume exported over NBD and a file system, until
     /// Ctrl-C
     #[command(after_help = "Examples:\n  \

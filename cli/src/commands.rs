@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod authority;
 pub(crate) mod backup;
+pub(crate) mod bench;
 pub(crate) mod clone;
 pub(crate) mod cluster;
 pub(crate) mod console;

@@ -2,7 +2,8 @@
 //!
 //! Knows: the calls of the control plane, nebd's flags and status files, enough NBD to verify an
 //! export, the libraries of the other processes (for `dev` and `fs`), the cluster's client (for
-//! `transfer` only). Must never know: the data plane's protocols, raft, formats on disk.
+//! `transfer` and `bench` only). Must never know: the data plane's protocols, raft, formats on
+//! disk.
 //!
 //! A command passes `args` → `commands` → `setup` (this host's configs and units), `exports`
 //! (nebd's processes), `mds_connection` or `gateway_admin` (calls) → `ui` (output and exit status).
@@ -149,6 +150,7 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
         args::Command::Mds(command) => block_on(commands::mds::run(command, &caller()?)),
         args::Command::Gateway(command) => block_on(commands::gateway::run(command, output)),
         args::Command::Top(args) => block_on(commands::top::run(args, &caller()?)),
+        args::Command::Bench(args) => block_on(commands::bench::run(args, &caller()?)),
         args::Command::Nbd(command) => commands::nbd::run(command, output),
         args::Command::Nvme(command) => block_on(commands::nvme::run(command, &caller()?)),
         args::Command::Vhost(command) => commands::vhost::run(command, output),

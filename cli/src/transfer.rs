@@ -27,7 +27,7 @@ use crate::ui::exit_status::{self, Refusal};
 use crate::ui::output::Output;
 use crate::ui::progress::ProgressFlags;
 use spline_admin::MdsClient;
-use spline_client::{ClientConfig, ClusterClient, MetaError};
+use spline_client::{ClientConfig, ClusterClient, MetaError, VolumeWriter};
 use spline_process::config::path;
 use spline_types::{ByteSize, Fault, VolumeName};
 use std::hash::{BuildHasher, RandomState};
@@ -193,11 +193,22 @@ impl Cluster {
             ClientConfig { mds: mds.addresses().to_vec(), key_dir, ..ClientConfig::default() };
         Ok(Self { mds, data: ClusterClient::new(config, &mut Default::default()) })
     }
+
+    /// Opens a volume for writing. Returns its session's holder too, which begins with `purpose`.
+    pub(crate) async fn open_writer(
+        &self,
+        name: &VolumeName,
+        purpose: &str,
+    ) -> anyhow::Result<(VolumeWriter, String)> {
+        let host = rustix::system::uname();
+        let holder = format!("{purpose}{}:{}", host.nodename().to_string_lossy(), unique());
+        Ok((self.data.open_writer(name, &holder).await.map_err(refusal)?, holder))
+    }
 }
 
 /// A part of a name that no other run of a command uses. It is short enough to follow the longest
 /// name of a volume.
-fn unique() -> String {
+pub(crate) fn unique() -> String {
     format!("{:010x}", RandomState::new().hash_one(std::process::id()) >> 24)
 }
 

@@ -101,6 +101,10 @@ pub struct Disk {
     pub slowest_sync_us: Option<u64>,
     /// Data written to the log, and large writes that bypass it.
     pub write_bytes_per_second: Option<u64>,
+    /// The share of the time in which a read or a write was under way.
+    pub disk_busy_percent: Option<u32>,
+    /// The share of the time in which the chunkserver's IO thread had work.
+    pub thread_busy_percent: Option<u32>,
 }
 
 impl Disk {
@@ -168,5 +172,7 @@ fn disk(pb: pb::TopDisk) -> Disk {
         sync_us: pb.activity.and_then(|it| it.sync_us),
         slowest_sync_us: pb.activity.and_then(|it| it.slowest_sync_us),
         write_bytes_per_second: pb.activity.map(|it| it.write_bytes_per_second),
+        disk_busy_percent: pb.activity.and_then(|it| it.disk_busy_percent),
+        thread_busy_percent: pb.activity.and_then(|it| it.thread_busy_percent),
     }
 }

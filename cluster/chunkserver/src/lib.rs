@@ -144,6 +144,7 @@ impl Chunkserver {
             id,
             host.log_space_needs(),
             Arc::clone(&disk),
+            queue.clone(),
             &metrics,
             registry,
         );

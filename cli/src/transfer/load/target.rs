@@ -5,7 +5,7 @@
 
 use super::volume_size;
 use crate::transfer::piece::{Piece, length, overlap};
-use crate::transfer::{Cluster, refusal, snapshot_of, unique};
+use crate::transfer::{Cluster, snapshot_of};
 use crate::ui::exit_status::Refusal;
 use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
@@ -62,12 +62,8 @@ pub(super) struct Target<'a> {
 
 impl<'a> Target<'a> {
     pub(super) async fn open(cluster: &'a Cluster, name: &'a VolumeName) -> anyhow::Result<Self> {
-        let holder = format!(
-            "{HOLDER}{}:{}",
-            rustix::system::uname().nodename().to_string_lossy(),
-            unique()
-        );
-        let writer = Arc::new(cluster.data.open_writer(name, &holder).await.map_err(refusal)?);
+        let (writer, holder) = cluster.open_writer(name, HOLDER).await?;
+        let writer = Arc::new(writer);
         let zeros_from = writer.geometry().size;
         Ok(Self {
             cluster,

@@ -10,6 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use spline_disk::{BusyTimes, DiskQueue};
 use spline_raft::LogSpaceNeeds;
 use spline_raft::wal::sync_latency::Syncs;
 use spline_rpc::activity_reporter::{OFTEN, report_disk};
@@ -26,6 +27,7 @@ pub(crate) struct Activity {
     id: ChunkserverId,
     log: LogSpaceNeeds,
     disk: Arc<Disk>,
+    queue: DiskQueue,
     written_once: Counter,
     used: Gauge,
     capacity: Gauge,
@@ -37,6 +39,7 @@ impl Activity {
         id: ChunkserverId,
         log: LogSpaceNeeds,
         disk: Arc<Disk>,
+        queue: DiskQueue,
         metrics: &Metrics,
         registry: &mut Registry,
     ) -> Self {
@@ -71,7 +74,7 @@ impl Activity {
         );
         registry.register("merges", "split parts whose slots were merged", disk.merges.clone());
         registry.register("merged_bytes", "bytes moved by merges", disk.merged_bytes.clone());
-        Self { id, log, disk, written_once: metrics.written_once.clone(), used, capacity }
+        Self { id, log, disk, queue, written_once: metrics.written_once.clone(), used, capacity }
     }
 
     /// Reports to the metadata servers of `cluster` until `stop`.
@@ -84,35 +87,50 @@ impl Activity {
         let reporting = async {
             // What the start has written belongs to no period.
             self.log.take_syncs();
-            let mut since = Instant::now();
-            let mut bypassed = self.written_once.get();
+            let mut before = self.totals();
             let mut pause = OFTEN;
             loop {
                 let usage = self.disk.slabs.usage();
                 self.used.set(usage.used.try_into().unwrap_or(i64::MAX));
                 self.capacity.set(usage.capacity.try_into().unwrap_or(i64::MAX));
                 tokio::time::sleep(pause).await;
-                let syncs = self.log.take_syncs();
-                let total = self.written_once.get();
-                let now = Instant::now();
-                let report = activity_report(self.id, syncs, total - bypassed, since, now);
-                (since, bypassed) = (now, total);
+                let (syncs, after) = (self.log.take_syncs(), self.totals());
+                let report = activity_report(self.id, syncs, before, after);
+                before = after;
                 pause = report_disk(&mds, cluster.as_ref(), report).await;
             }
         };
         stop.run_until_cancelled(reporting).await;
     }
+
+    fn totals(&self) -> Totals {
+        Totals {
+            at: Instant::now(),
+            bypassed: self.written_once.get(),
+            busy: self.queue.busy_times(),
+        }
+    }
 }
 
-/// The report of a period in which `bypassed` bytes were written outside of the log.
+/// Counts since the start of the process.
+#[derive(Clone, Copy)]
+struct Totals {
+    at: Instant,
+    /// Bytes that were written outside of the log.
+    bypassed: u64,
+    busy: BusyTimes,
+}
+
+/// The report of the period between two totals.
 fn activity_report(
     id: ChunkserverId,
     syncs: Syncs,
-    bypassed: u64,
-    since: Instant,
-    now: Instant,
+    before: Totals,
+    after: Totals,
 ) -> pb::DiskActivity {
-    let seconds = (now - since).as_secs_f64();
+    let (now, bypassed) = (after.at, after.bypassed - before.bypassed);
+    let seconds = (now - before.at).as_secs_f64();
+    let percent = |busy: Duration| Some((100.0 * busy.as_secs_f64() / seconds).min(100.0) as u32);
     let micros = |time: Duration| time.as_micros() as u64;
     let running = syncs.running_since.map(|since| micros(now - since));
     pb::DiskActivity {
@@ -121,6 +139,8 @@ fn activity_report(
         sync_us: micros(syncs.time).checked_div(syncs.count).or(running),
         slowest_sync_us: (syncs.count > 0).then(|| micros(syncs.slowest)).max(running),
         write_bytes_per_second: ((syncs.bytes + bypassed) as f64 / seconds) as u64,
+        disk_busy_percent: percent(after.busy.disk - before.busy.disk),
+        thread_busy_percent: percent(after.busy.thread - before.busy.thread),
     }
 }
 
@@ -128,11 +148,25 @@ fn activity_report(
 mod tests {
     use super::*;
 
+    /// The report of two seconds.
+    fn report(syncs: Syncs, since: Instant, busy: BusyTimes) -> pb::DiskActivity {
+        let before = Totals { at: since, bypassed: 7, busy: BusyTimes::default() };
+        let after = Totals { at: since + Duration::from_secs(2), bypassed: 1007, busy };
+        activity_report(ChunkserverId::new(1), syncs, before, after)
+    }
+
+    #[test]
+    fn work_that_began_before_the_period_makes_it_no_more_than_full() {
+        let busy = BusyTimes { disk: Duration::from_millis(500), thread: Duration::from_secs(3) };
+        let it = report(Syncs::default(), Instant::now(), busy);
+        assert_eq!((it.disk_busy_percent, it.thread_busy_percent), (Some(25), Some(100)));
+    }
+
     #[test]
     fn a_disk_that_hangs_is_slow_and_not_idle() {
         let (since, ms) = (Instant::now(), Duration::from_millis);
         let told = |syncs| {
-            let it = activity_report(ChunkserverId::new(1), syncs, 1000, since, since + ms(2000));
+            let it = report(syncs, since, BusyTimes::default());
             (it.sync_us, it.slowest_sync_us, it.write_bytes_per_second)
         };
         let busy =

@@ -186,6 +186,7 @@ fn json_fields_stay() -> Result<()> {
         ("key ls", ""),
         ("key rm", "dev"),
         ("df", ""),
+        ("bench", "--size 16M --time 1s --workload read-latency"),
         ("fs create", "f 1G"),
         ("fs info", "f"),
         ("fs check", "f"),

@@ -1,6 +1,7 @@
-//! What operators look at: `spline top`, and the alert rules and the dashboard in
-//! `integrations/monitoring/`.
+//! What operators look at: `spline top`, `spline bench`, and the alert rules and the dashboard
+//! in `integrations/monitoring/`.
 
+mod bench;
 mod prometheus;
 mod rules;
 mod terminal;
