@@ -24,7 +24,7 @@ use spline_client::VolumeWriter;
 use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, ByteSize, PoolName, VolumeName};
 use std::time::Duration;
-use usage::Usage;
+use usage::{Usage, Watch};
 use workload::{LARGE_BYTES, Speed, Workload};
 
 /// The smallest volume. In a smaller one, many requests would wait for others to the same block.
@@ -138,35 +138,57 @@ async fn measure(
     args: &Bench,
     output: Output,
 ) -> anyhow::Result<Report> {
+    let pool = cluster.mds.get(name).await?.pool;
+    ensure_room(&cluster.mds, &pool, args.size).await?;
     let (writer, _) = cluster.open_writer(name, HOLDER).await?;
     // So that no guest is refused for the space that this takes.
     let writer = writer.with_priority(SpacePriority::Background);
-    let pool = cluster.mds.get(name).await?.pool;
 
-    usage::begin_watching(&cluster.mds).await;
+    let watch = Watch::of_pool(&cluster.mds, &pool).await;
     let progress = Progress::new(format!("filling {name}"), Unit::Bytes, args.progress, output);
-    workload::fill(&writer, progress).await?;
+    watch.during(workload::fill(&writer, progress)).await.0?;
 
     let is_chosen = |it: &&Workload| args.workloads.is_empty() || args.workloads.contains(it);
     let mut workloads = Vec::new();
     for &workload in Workload::value_variants().iter().filter(is_chosen) {
         let progress = Progress::new(workload.name(), Unit::Things("s"), args.progress, output);
         let time = Duration::from_secs(args.time.into());
-        workloads.push(row(&cluster.mds, &writer, workload, time, progress).await?);
+        workloads.push(row(&watch, &writer, workload, time, progress).await?);
     }
 
-    writer.close().await.context("can not close the scratch volume")?;
+    // The figures stand, and the deletion ends the session too.
+    if let Err(fault) = writer.close().await {
+        output.warn(&format!("can not close the scratch volume: {fault}"));
+    }
     Ok(Report { pool, size_bytes: args.size.0, workloads })
 }
 
+/// A wrong size must not fill the pool. Mirrors and moves would pause, and older chunkservers would
+/// refuse guests.
+async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Result<()> {
+    let pools = match mds.pools().await {
+        // A tenant's host may not see pools. The tenant's own limit holds there.
+        Err(spline_admin::Error::Refused { .. }) => Vec::new(),
+        listed => listed?,
+    };
+    let Some(found) = pools.iter().find(|it| it.name == pool) else { return Ok(()) };
+    ensure!(
+        size.0 <= found.available_bytes / 2,
+        "the scratch volume may take half of what is available in its pool; choose a smaller \
+         --size, see spline df: size={size} available={} pool={pool}",
+        ByteSize(found.available_bytes)
+    );
+    Ok(())
+}
+
 async fn row(
-    mds: &MdsClient,
+    watch: &Watch<'_>,
     writer: &VolumeWriter,
     workload: Workload,
     time: Duration,
     progress: Progress,
 ) -> anyhow::Result<Row> {
-    let (speed, usage) = usage::during(mds, workload.run(writer, time, progress)).await;
+    let (speed, usage) = watch.during(workload.run(writer, time, progress)).await;
     let (block_bytes, depth) = (workload.block_bytes(), workload.depth());
     let limit = Limit::of(&usage, depth);
     Ok(Row { name: workload, block_bytes, depth, speed: speed?, limit, usage })

@@ -97,8 +97,8 @@ pub(crate) struct Member {
     pub(crate) renewals: AtomicU64,
     /// When this replica may stand for election again.
     pub(crate) campaign_not_before: Mutex<Option<Moment>>,
-    /// The end of this replica's log when a candidate with a shorter one last asked for a pre-vote.
-    ahead_at: Mutex<Option<LogId>>,
+    /// The end of this replica's log when it last became the next candidate.
+    refused_at: Mutex<Option<LogId>>,
     wake: Arc<Notify>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
     pub(crate) stopped: AtomicBool,
@@ -142,7 +142,7 @@ impl Member {
             round: tokio::sync::Mutex::new(None),
             renewals: AtomicU64::new(0),
             campaign_not_before: Mutex::default(),
-            ahead_at: Mutex::default(),
+            refused_at: Mutex::default(),
             wake,
             checkpointing: tokio::sync::Mutex::new(()),
             stopped: AtomicBool::new(false),
@@ -299,22 +299,25 @@ impl Member {
         answer
     }
 
-    /// Whether a candidate has asked that lacks the last entries of this replica. That candidate
-    /// can not get this vote, so this replica need not wait for its own turn.
-    pub(crate) fn is_ahead_of_candidate(&self) -> bool {
-        let ahead_at = *self.ahead_at.lock();
-        ahead_at.is_some() && ahead_at == self.log.last()
+    /// Whether a candidate has asked in vain that would vote for this replica. This replica then
+    /// need not wait for its own turn.
+    pub(crate) fn is_next_candidate(&self) -> bool {
+        let refused_at = *self.refused_at.lock();
+        refused_at.is_some() && refused_at == self.log.last()
     }
 
     pub(crate) async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        let last = self.log.last();
-        if request.last_log_id < last {
-            *self.ahead_at.lock() = last;
+        let (candidate, last) = (NodeId(request.vote.leader_id.node_id), self.log.last());
+        let is_withheld = self.leads() || self.promise.withholds(candidate);
+
+        // A second follower has the shorter log, or has heard the leader a moment later.
+        let is_equal = request.last_log_id == last && !self.health.is_last_choice();
+        if request.last_log_id < last || (is_withheld && is_equal) {
+            *self.refused_at.lock() = last;
             self.wake.notify_one();
         }
 
-        let candidate = NodeId(request.vote.leader_id.node_id);
-        if self.leads() || self.promise.withholds(candidate) {
+        if is_withheld {
             return Err(self.withheld());
         }
         if self.is_own_lease(candidate) {

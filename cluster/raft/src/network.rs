@@ -210,6 +210,8 @@ impl NetTransferLeader<TypeConfig> for Client {
         // Noted again here, because only here the term is certain: the core may have lost and
         // regained leadership since it was asked.
         self.acks.begin_leader_transfer(request.from_leader().leader_id.term);
+        // The new leader needs the whole log, and guests wait meanwhile.
+        self.batching.followers.iter().for_each(|followers| followers.release());
         match self.call(Request::Transfer(request), option.hard_ttl()).await? {
             Reply::TransferTaken => Ok(Ok(())),
             other => Err(unexpected(other)),

@@ -10,8 +10,8 @@
 //! A replica asks for an election when its leader has been silent for a whole lease. If the
 //! connection to the leader has ended too, as after the death of its process, the replica asks as
 //! soon as its promise has ended; earlier the peers would refuse. The group's preferred node asks
-//! first, and only while a majority can be reached. If its log is too short to win, a replica with
-//! a longer one follows at once. After a start, a group whose last vote made this node the leader
+//! first, and only while a majority can be reached. If it is refused, the replica that has refused
+//! it follows at once. After a start, a group whose last vote made this node the leader
 //! asks at once.
 
 use futures_util::FutureExt;
@@ -320,9 +320,8 @@ fn set_retry(member: &Member, at: Moment) {
 fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
     let reluctance =
         if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
-    let is_ahead = member.is_ahead_of_candidate();
-    let turn = |voters| if is_ahead { 0 } else { rank(member.id, member.node, voters) };
-    let delay = |voters| reluctance + RANK_STEP * turn(voters);
+    let in_turn = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
+    let delay = |voters| if member.is_next_candidate() { Duration::ZERO } else { in_turn(voters) };
     let Some(given) = member.promise.to_other(member.node) else {
         return member.started + delay(voters);
     };

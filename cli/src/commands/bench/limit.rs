@@ -61,7 +61,7 @@ impl Limit {
             Self::Disk => of_server("the disk of chunkserver", usage.disk),
             Self::Latency => "the latency of each part".to_owned(),
             Self::Network => "the network, or the depth".to_owned(),
-            Self::Unknown => "unknown, no disk has reported".to_owned(),
+            Self::Unknown => "unknown, not all disks have reported".to_owned(),
         }
     }
 }

@@ -5,6 +5,7 @@ use serde::Serialize;
 use spline_admin::MdsClient;
 use spline_admin::activity::{Disk, VolumeOrder};
 use spline_rpc::activity_reporter::OFTEN;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// A chunkserver's report may be one period old, and covers the period before that.
@@ -17,7 +18,7 @@ pub(super) struct Usage {
     pub(super) command_percent: u32,
     /// All processors of this host.
     pub(super) host_percent: Option<u32>,
-    /// The busiest IO thread of a chunkserver, shortly before the end.
+    /// The busiest IO thread of the pool's chunkservers.
     pub(super) thread: Option<Busiest>,
     /// The busiest disk, likewise.
     pub(super) disk: Option<Busiest>,
@@ -30,47 +31,90 @@ pub(super) struct Busiest {
     pub(super) percent: u32,
 }
 
-/// Makes the chunkservers report often. They take some seconds to learn that.
-pub(super) async fn begin_watching(mds: &MdsClient) {
-    reports(mds).await;
+/// The chunkservers of the measured pool.
+pub(super) struct Watch<'a> {
+    mds: &'a MdsClient,
+    chunkservers: BTreeSet<u32>,
 }
 
-/// Does `work`, and measures meanwhile.
-pub(super) async fn during<T>(mds: &MdsClient, work: impl Future<Output = T>) -> (T, Usage) {
-    let (begun, command_before, host_before) = (Instant::now(), thread_time(), HostTicks::now());
-    let mut disks = Vec::new();
-    let watching = async {
-        loop {
-            let found = reports(mds).await;
-            if let Some(found) = found.filter(|_| begun.elapsed() >= REPORT_LAG) {
-                disks = found;
+impl<'a> Watch<'a> {
+    /// It is empty on a tenant's host, which may not see chunkservers.
+    pub(super) async fn of_pool(mds: &'a MdsClient, pool: &str) -> Self {
+        let all = mds.status().await.map(|status| status.chunkservers).unwrap_or_default();
+        let chunkservers = all.iter().filter(|it| it.pool == pool).map(|it| it.id).collect();
+        Self { mds, chunkservers }
+    }
+
+    /// Does `work`, and measures meanwhile. Chunkservers report often only some seconds after the
+    /// first such call has begun.
+    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> (T, Usage) {
+        let (begun, command_before, host_before) =
+            (Instant::now(), thread_time(), HostTicks::now());
+        let (mut threads, mut disks) = (Means::default(), Means::default());
+        let watching = async {
+            loop {
+                let reports = self.reports().await;
+                for report in reports.iter().filter(|_| begun.elapsed() >= REPORT_LAG) {
+                    threads.add(report.id, report.thread_busy_percent);
+                    disks.add(report.id, report.disk_busy_percent);
+                }
+                tokio::time::sleep(OFTEN).await;
             }
-            tokio::time::sleep(OFTEN).await;
-        }
-    };
-    let done = tokio::select! {
-        done = work => done,
-        never = watching => never,
-    };
+        };
+        let done = tokio::select! {
+            done = work => done,
+            never = watching => never,
+        };
 
-    let busiest = |percent: fn(&Disk) -> Option<u32>| {
-        let of = |disk: &Disk| Some(Busiest { chunkserver: disk.id, percent: percent(disk)? });
-        disks.iter().filter_map(of).max_by_key(|it| it.percent)
-    };
-    let command_share = (thread_time() - command_before).div_duration_f64(begun.elapsed());
-    let usage = Usage {
-        command_percent: (100.0 * command_share) as u32,
-        host_percent: host_before.and_then(|before| HostTicks::now()?.percent_since(before)),
-        thread: busiest(|disk| disk.thread_busy_percent),
-        disk: busiest(|disk| disk.disk_busy_percent),
-    };
-    (done, usage)
+        let command_share = (thread_time() - command_before).div_duration_f64(begun.elapsed());
+        let usage = Usage {
+            command_percent: (100.0 * command_share) as u32,
+            host_percent: host_before.and_then(|before| HostTicks::now()?.percent_since(before)),
+            thread: threads.busiest(),
+            disk: disks.busiest(),
+        };
+        (done, usage)
+    }
+
+    /// None if the metadata servers have no fresh ones. The workload needs none of them.
+    async fn reports(&self) -> Vec<Disk> {
+        let activity = self.mds.activity(VolumeOrder::Iops, 1).await.ok();
+        let mut disks = activity.filter(|it| it.settled).unwrap_or_default().disks;
+        disks.retain(|disk| disk.up && self.chunkservers.contains(&disk.id));
+        disks
+    }
 }
 
-/// `None` if the metadata servers have no fresh ones. The workload needs none of them.
-async fn reports(mds: &MdsClient) -> Option<Vec<Disk>> {
-    let activity = mds.activity(VolumeOrder::Iops, 1).await.ok()?;
-    activity.settled.then_some(activity.disks)
+/// The reports on one part, by chunkserver.
+#[derive(Default)]
+struct Means(BTreeMap<u32, Mean>);
+
+#[derive(Default)]
+struct Mean {
+    sum: u32,
+    count: u32,
+}
+
+impl Means {
+    fn add(&mut self, chunkserver: u32, percent: Option<u32>) {
+        let mean = self.0.entry(chunkserver).or_default();
+        if let Some(percent) = percent {
+            mean.sum += percent.min(100);
+            mean.count += 1;
+        }
+    }
+
+    /// `None` unless each chunkserver has reported: a silent one may be the busiest.
+    fn busiest(&self) -> Option<Busiest> {
+        let mut busiest = None::<Busiest>;
+        for (&chunkserver, mean) in &self.0 {
+            let percent = mean.sum.checked_div(mean.count)?;
+            busiest = busiest
+                .filter(|it| it.percent >= percent)
+                .or(Some(Busiest { chunkserver, percent }));
+        }
+        busiest
+    }
 }
 
 fn thread_time() -> Duration {
@@ -107,6 +151,18 @@ impl HostTicks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_report_does_not_decide_and_a_silent_chunkserver_leaves_it_open() {
+        let mut means = Means::default();
+        for (id, percent) in [(1, 60), (2, 10), (1, 70), (2, 100)] {
+            means.add(id, Some(percent));
+        }
+        assert_eq!(means.busiest(), Some(Busiest { chunkserver: 1, percent: 65 }));
+
+        means.add(3, None);
+        assert_eq!(means.busiest(), None);
+    }
 
     #[test]
     fn a_host_that_waits_for_its_disks_is_not_busy() {

@@ -141,6 +141,10 @@ impl Followers {
     pub(crate) fn defer(&self, place: Place, append: &AppendRequest) -> Option<Release> {
         let Place::Second { first, are_others_current: true } = place else { return None };
         let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?.clone();
+        // A follower that catches up would wait again and again.
+        if append.entries.last().map(|it| it.log_id.index) < raft.borrow_watched().last_log_index {
+            return None;
+        }
 
         let (_release, release) = oneshot::channel();
         let mut state = self.host.state.lock();
@@ -158,11 +162,15 @@ impl Followers {
 
     /// Notes an append that was not deferred. The other follower may be waiting for its entries.
     pub(crate) fn note_sent(&self, append: &AppendRequest) {
-        let mut state = self.host.state.lock();
         match small_bytes(append) {
-            Some(bytes) => state.backlog.grow(bytes),
-            None => state.backlog.release(self.group),
+            Some(bytes) => self.host.state.lock().backlog.grow(bytes),
+            None => self.release(),
         }
+    }
+
+    /// Has the second follower get its batch now.
+    pub(crate) fn release(&self) {
+        self.host.state.lock().backlog.release(self.group);
     }
 
     /// Notes how long a follower took to accept an append of so many bytes.

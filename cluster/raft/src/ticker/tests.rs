@@ -170,6 +170,29 @@ async fn a_voter_stands_first_once_a_candidate_with_a_shorter_log_has_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_stands_first_once_its_promise_has_refused_an_equal_candidate() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let log: [&[&[u64]]; 2] = [&[&[1, 2, 3]], &[&[1, 2, 3]]];
+    let (host, group, _) = left_with(dir.path(), 1, &log).await;
+    let (member, last) = (&group.member, log_id(&LogPosition { term: 1, node: 3, index: 1 }));
+
+    // The promise may end before the candidate asks, if the machine stalls.
+    let refusal = async {
+        loop {
+            let is_heard = member.hears(last.leader_id, crate::follower_lease::Lease::Half, 0);
+            let answer = member.pre_vote(VoteRequest::new(Vote::new(2, 2), Some(last))).await;
+            if is_heard && answer.is_err() {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, refusal).await.expect("the vote is withheld");
+    assert!(member.is_next_candidate());
+    host.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_alone_has_logged_its_removal_completes_it() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let log: [&[&[u64]]; 3] = [&[&[1, 2]], &[&[1, 2], &[2]], &[&[2]]];

@@ -95,3 +95,13 @@ fn below_the_level_both_followers_get_each_write_at_once() {
     (0..50).for_each(|_| _ = write(&nodes, 1, "one"));
     assert!(nodes.iter().all(|node| node.count("appends_deferred") == 0));
 }
+
+#[test]
+fn a_transfer_of_the_leadership_releases_the_batch() {
+    let (_dirs, nodes) = three_with(waiting_for_ever);
+    let second = &nodes[defer_writes(&nodes)];
+    let leading = &nodes[leader(&nodes)];
+
+    leading.run(leading.group.transfer_leadership(second.group.node())).expect("it takes over");
+    assert_eq!(nodes[leader(&nodes)].id, second.id);
+}

@@ -137,9 +137,9 @@ fn per_second<T>(
     // The pages of metrics cost time and system calls, so they are read outside.
     let before = counters()?;
     let timed = || {
-        let (cpu_before, begun) = (cpu::seconds(&pids)?, Instant::now());
+        let (cpu_before, begun) = (cpu::exact_seconds(&pids)?, Instant::now());
         let outcome = run()?;
-        Ok((outcome, cpu::seconds(&pids)? - cpu_before, begun.elapsed().as_secs_f64()))
+        Ok((outcome, cpu::exact_seconds(&pids)? - cpu_before, begun.elapsed().as_secs_f64()))
     };
     let ((outcome, cpu_seconds, seconds), events) = kernel_counters::during(&pids, timed)?;
 

@@ -27,6 +27,7 @@ fn start(cluster: &Cluster) -> anyhow::Result<Child> {
 #[test]
 fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Result<()> {
     let cluster = Cluster::start_as(&Shape::one_disk())?;
+    cluster.wait_for_heartbeats()?;
     cluster.create_volume("bench", "16M")?;
 
     let report = cluster.run("bench --size 16M --time 1s")?;
@@ -56,6 +57,7 @@ fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Resul
 #[test]
 fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Result<()> {
     let cluster = Cluster::start_as(&Shape { lease: "3s", ..Shape::one_disk() })?;
+    cluster.wait_for_heartbeats()?;
     cluster.run("cluster set trash_time=1d")?;
 
     let child = start(&cluster)?;
@@ -76,7 +78,8 @@ fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Resu
 }
 
 #[test]
-fn wrong_values_and_a_full_pool_are_refused_with_a_remedy() -> anyhow::Result<()> {
+fn wrong_values_and_a_volume_that_would_fill_the_pool_are_refused_with_a_remedy()
+-> anyhow::Result<()> {
     let shape = Shape { chunkserver_config: "capacity = \"64M\"\n", ..Shape::one_disk() };
     let cluster = Cluster::start_as(&shape)?;
 
@@ -85,7 +88,7 @@ fn wrong_values_and_a_full_pool_are_refused_with_a_remedy() -> anyhow::Result<()
         ("--time", "0", 2, "between 1s and 3600s"),
         ("--prefix", "a@", 2, "--prefix"),
         ("--pool", "nope", 4, "nope"),
-        ("--size", "128M", 1, "smaller --size"),
+        ("--size", "48M", 1, "half of what is available"),
     ] {
         let ended = cluster.command(&["bench", flag, value])?.output()?;
         let error = String::from_utf8_lossy(&ended.stderr);

@@ -210,14 +210,17 @@ async fn late_answers_come_as_one() {
     assert!(peer.begun.elapsed() <= LATE_HOLD + TICK);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_second_follower_gets_what_has_gathered_as_one_message() {
-    const WAIT: Duration = Duration::from_millis(20);
+/// How long a second follower waits.
+const WAIT: Duration = Duration::from_millis(20);
+
+/// The open stream of a second follower that has entry 4 of a log that ends with `last`.
+async fn second_follower(last: Option<u64>) -> Peer {
     // The next host after this leader is 4, so the peer, 2, is the second follower.
     let (mut raft, voters) = (RaftMetrics::<TypeConfig>::new_initial(3), [2, 3, 4]);
     let members = Membership::new_with_defaults(vec![voters.into()], []);
     raft.membership_config = Arc::new(StoredMembership::new(None, members));
     raft.replication = Some(voters.map(|voter| (voter, None)).into());
+    raft.last_log_index = last;
 
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let host = Deferrals::new(HostId(3), WAIT, ClusterLevel::new(Level::DEFERRED_APPENDS), metrics);
@@ -229,7 +232,19 @@ async fn a_second_follower_gets_what_has_gathered_as_one_message() {
     let (number, _, waited) = peer.next().await;
     assert!(waited <= TICK, "the first message of a stream probes the peer");
     assert!(matches!(peer.reply(number, Reply::Appended).await, Some(Ok(Ok(_)))));
+    peer
+}
 
+#[tokio::test(start_paused = true)]
+async fn a_second_follower_that_catches_up_does_not_wait() {
+    let mut peer = second_follower(Some(9)).await;
+    peer.give(commands(4, 5..6));
+    assert!(peer.next().await.2 <= TICK);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_follower_gets_what_has_gathered_as_one_message() {
+    let mut peer = second_follower(None).await;
     peer.give(commands(4, 5..6));
     assert!(peer.is_silent(WAIT / 2).await);
     peer.give(commands(7, 6..9));

@@ -18,6 +18,11 @@ pub(super) const BYTES: usize = 256 << 10;
 const OVERDUE_FACTOR: u32 = 3;
 /// but not before this, because each look wakes the thread.
 const OVERDUE_MIN: Duration = Duration::from_millis(4);
+/// If so many batches in a row end with an overdue commit, a disk is slow and not only busy. Each
+/// write would wait until it is overdue,
+const OVERDUE_IN_A_ROW: u32 = 4;
+/// so no stream waits for this long.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Indexes in a leader's log.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +50,9 @@ pub(super) struct Backlog<S> {
     since: Option<Instant>,
     /// Bytes of entries that first followers have got since the last release.
     bytes: usize,
+    /// The last so many batches have ended with an overdue commit.
+    overdue_in_a_row: u32,
+    paused_until: Option<Instant>,
 }
 
 struct Waiting<S> {
@@ -63,12 +71,17 @@ struct AwaitedCommit {
 
 impl<S> Backlog<S> {
     pub(super) fn new(wait: Duration) -> Self {
-        Self { wait, streams: FnvHashMap::default(), since: None, bytes: 0 }
+        let streams = FnvHashMap::default();
+        Self { wait, streams, since: None, bytes: 0, overdue_in_a_row: 0, paused_until: None }
     }
 
     /// Adds a stream whose group's first follower takes `usual` for an answer. Returns false if the
-    /// group has a stream here already.
+    /// group has a stream here already, and during a [`PAUSE`].
     pub(super) fn add(&mut self, group: GroupId, stream: S, usual: Duration, now: Instant) -> bool {
+        if Some(now) < self.paused_until {
+            return false;
+        }
+
         let Entry::Vacant(place) = self.streams.entry(group) else { return false };
         let limit = (OVERDUE_FACTOR * usual).max(OVERDUE_MIN);
         place.insert(Waiting { stream, limit, awaited: None });
@@ -109,11 +122,17 @@ impl<S> Backlog<S> {
         if next > now {
             return Tick::Again(next);
         }
+        let in_a_row = self.overdue_in_a_row.saturating_add(1);
         self.release_all();
+        self.overdue_in_a_row = in_a_row;
+        self.paused_until = (in_a_row >= OVERDUE_IN_A_ROW).then_some(now + PAUSE);
         Tick::Overdue
     }
 
     fn release_all(&mut self) {
+        if !self.streams.is_empty() {
+            self.overdue_in_a_row = 0;
+        }
         self.streams.clear();
         (self.since, self.bytes) = (None, 0);
     }
@@ -160,6 +179,28 @@ mod tests {
 
         assert_eq!(backlog.tick(start + 12 * MS, log(9, 7)), Tick::Overdue);
         assert!(backlog.streams.is_empty());
+    }
+
+    #[test]
+    fn no_stream_waits_for_a_while_if_each_commit_is_overdue() {
+        let (mut backlog, mut now) = (Backlog::new(WAIT), Instant::now());
+        // Returns whether the write was deferred.
+        let mut write = |pause, is_slow| {
+            now += pause;
+            let is_added = backlog.add(GroupId(1), (), MS, now);
+            let positions = log(8, if is_slow { 7 } else { 8 });
+            while let Tick::Again(next) = backlog.tick(now, &positions) {
+                now = next;
+            }
+            is_added
+        };
+
+        assert!((0..OVERDUE_IN_A_ROW).all(|_| write(WAIT, true)));
+        assert!(!write(WAIT, true));
+        assert!(write(PAUSE, true) && !write(WAIT, true), "one write tries it again");
+
+        assert!(write(PAUSE, false));
+        assert!((0..OVERDUE_IN_A_ROW).all(|_| write(WAIT, true)), "the count begins anew");
     }
 
     #[test]
