@@ -67,9 +67,15 @@ impl Slabs {
         }
 
         // So much is left that no new slab is needed soon.
-        if self.remove_idle(2 * self.wanted_free()) {
+        if let Some(slab) = self.withdraw_idle(2 * self.wanted_free()) {
+            self.delete_in_steps(&slab);
             return true;
         }
+        self.top_up()
+    }
+
+    /// Makes a slab if too few slots are free. Returns whether it did.
+    pub(super) fn top_up(&self) -> bool {
         if self.ordinary_free(&self.lock(), 0) >= self.wanted_free() {
             self.topped_up(&mut self.lock());
             return false;

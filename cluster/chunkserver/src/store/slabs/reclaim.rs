@@ -6,10 +6,11 @@
 
 use super::{CHECKPOINT_ROOM, Slabs, available};
 use crate::store::chunk_map::Slot;
-use crate::store::slab::{SLOT_BYTES, Slab};
+use crate::store::slab::{SLOT_BYTES, STEP, Slab};
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs;
 use std::io;
+use std::sync::Arc;
 
 /// Slots that get their space back at once.
 const BACK_AT_ONCE: usize = 64;
@@ -27,21 +28,34 @@ impl Slabs {
     /// Gives space back to the filesystem, unless `wanted` bytes are free. Returns whether it did.
     pub(super) fn make_room(&self, wanted: u64) -> bool {
         let free = available(&self.dir).unwrap_or(u64::MAX);
-        free < wanted && (self.remove_idle(0) || self.lend((wanted - free).div_ceil(SLOT_BYTES)))
+        free < wanted
+            && (self.withdraw_idle(0).inspect(|slab| delete(slab)).is_some()
+                || self.lend((wanted - free).div_ceil(SLOT_BYTES)))
     }
 
-    /// Deletes a slab without data if at least `kept` free slots remain. Returns whether it did.
-    pub(super) fn remove_idle(&self, kept: u64) -> bool {
+    /// Takes a slab without data out of use, if at least `kept` free slots remain.
+    pub(super) fn withdraw_idle(&self, kept: u64) -> Option<Arc<Slab>> {
         let mut state = self.lock();
-        let Some(slab) = state.space.remove_idle(kept) else { return false };
+        let slab = state.space.remove_idle(kept)?;
         self.show([(&slab, false)].into_iter());
-        drop(state);
-        if let Err(error) = fs::remove_file(slab.path()) {
-            tracing::warn!(
-                %error, path = %slab.path().display(), "could not remove a slab without data"
-            );
+        Some(slab)
+    }
+
+    /// Deletes a slab that was withdrawn, and makes new ones meanwhile. A filesystem that discards
+    /// what is freed can take seconds for one slab, and writes use up the free slots sooner.
+    pub(super) fn delete_in_steps(&self, slab: &Slab) {
+        for first in (slab.first..slab.first + slab.slots).step_by(STEP as usize).skip(1) {
+            // A refusal would count as a full disk, although this slab's space is about to be free.
+            let two_slabs = 2 * u64::from(self.largest);
+            if self.lock().space.all() + two_slabs <= self.limit && self.room() >= two_slabs {
+                self.top_up();
+            }
+
+            if set_space(slab, Slot(first), STEP, HOLE).is_err() {
+                break;
+            }
         }
-        true
+        delete(slab);
     }
 
     /// Makes holes of free slots. Returns whether there were any.
@@ -85,8 +99,21 @@ impl Slabs {
 
     fn set_space(&self, slot: Slot, how: FallocateFlags) -> io::Result<()> {
         let Some(slab) = self.find(slot) else { return Ok(()) };
-        let file = slab.file().map_or_else(|| slab.reopen(), Ok)?;
-        Ok(fallocate(&*file, how, slab.data_at(slot).cast_signed(), SLOT_BYTES.cast_signed())?)
+        set_space(&slab, slot, 1, how)
+    }
+}
+
+fn set_space(slab: &Slab, first: Slot, slots: u32, how: FallocateFlags) -> io::Result<()> {
+    let file = slab.file().map_or_else(|| slab.reopen(), Ok)?;
+    let bytes = u64::from(slots) * SLOT_BYTES;
+    Ok(fallocate(&*file, how, slab.data_at(first).cast_signed(), bytes.cast_signed())?)
+}
+
+fn delete(slab: &Slab) {
+    if let Err(error) = fs::remove_file(slab.path()) {
+        tracing::warn!(
+            %error, path = %slab.path().display(), "could not remove a slab without data"
+        );
     }
 }
 

@@ -72,6 +72,21 @@ fn space_is_made_ahead_and_comes_back() {
 }
 
 #[test]
+fn slabs_are_made_while_another_is_deleted() {
+    let (_dir, slabs) = serving(1, 0);
+    until("spare space", || slabs.usage().free >= CHUNK);
+    slabs.stop();
+
+    let idle = slabs.withdraw_idle(0).expect("it has no data");
+    assert_eq!(slabs.usage().free, 0);
+    slabs.delete_in_steps(&idle);
+
+    assert!(slabs.usage().free >= CHUNK && !idle.path().exists());
+    let file = idle.file().expect("is still open");
+    assert!(file.metadata().expect("is there").blocks() * 512 < 2 * CHUNK, "little was left");
+}
+
+#[test]
 fn a_chunk_gets_slots_in_its_own_order() {
     let (_dir, slabs) = serving(2, 0);
     let first = owed(&slabs, None, 9).expect("there is room");
