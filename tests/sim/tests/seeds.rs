@@ -149,6 +149,12 @@ fn snapshots_and_their_diffs_hold_among_splits_merges_and_crashes() {
     reach_with([3, 1, 4, 2], &["path.redirect", "path.merge", "check.diff", "path.replay"]);
 }
 
+/// These seeds have found no bug.
+#[test]
+fn no_write_is_lost_while_second_followers_wait_for_batches() {
+    reach_with(1..7, &["path.deferred_append", "path.overdue_commit", "path.replay"]);
+}
+
 /// Nor have these, of which the first two are encrypted. Only their operator may evict a mount.
 #[test]
 fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly() {
