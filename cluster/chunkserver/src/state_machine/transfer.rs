@@ -34,7 +34,7 @@ use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::{Freshness, PieceIndexes};
-use crate::store::chunk::{Import, PIECE_BLOCKS, PIECES};
+use crate::store::chunk::{Import, ImportPace, PIECE_BLOCKS, PIECES};
 use crate::store::chunk_map::part_of;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{MapId, Maps, StoreError};
@@ -186,6 +186,11 @@ impl SnapshotSink for Sink {
     }
 
     fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>> {
+        // A sender with guests waits for each item. One without sends the next while this disk
+        // works, unless the disk has time to spare. Each item under way holds `work`.
+        let is_alone = Arc::strong_count(&self.work) == 1;
+        let pace = if is_alone { ImportPace::Sparing } else { ImportPace::Full };
+
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
         Box::pin(to_completion(async move {
@@ -193,7 +198,7 @@ impl SnapshotSink for Sink {
             let Some(arrival) = arrival else { return Ok(()) };
 
             // Without a lock, so that the writes of several items overlap.
-            arrival.import.write().await?;
+            arrival.import.write(pace).await?;
             work.lock().await.end_item(&shared, arrival).await
         }))
     }

@@ -138,7 +138,9 @@ pub(crate) async fn send(
         while on_the_way.len() >= if has_clients { 1 } else { ITEMS_IN_FLIGHT } {
             written(on_the_way.next().await)?;
         }
-        taken = if has_clients { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
+        // Paced proposals wait for this transfer, so a pause would only delay them.
+        let pauses = has_clients && !sending.is_pacing();
+        taken = if pauses { begun.elapsed().saturating_sub(waited) } else { Duration::ZERO };
     }
 
     drop(items);

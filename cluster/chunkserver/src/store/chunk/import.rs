@@ -15,6 +15,18 @@ use futures_util::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
 
+/// The slots of one write that spares guests: 128 KiB.
+const SPARING_SLOTS: usize = 2;
+
+/// How an [`Import`] uses the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ImportPace {
+    /// Few large writes, all at once.
+    Full,
+    /// Short writes, one after the other, because a sync of the log queues behind them.
+    Sparing,
+}
+
 /// Blocks on their way into a chunk.
 pub struct Import {
     io: Arc<SlotIo>,
@@ -38,12 +50,17 @@ impl Import {
     ///
     /// # Errors
     /// As [`SlotIo::write_slots`].
-    pub async fn write(&self) -> Result<(), StoreError> {
+    pub async fn write(&self, pace: ImportPace) -> Result<(), StoreError> {
+        let longest = if pace == ImportPace::Sparing { SPARING_SLOTS } else { usize::MAX };
         let mut writes = Vec::new();
-        for runs in self.runs.chunk_by(are_neighbours) {
+        for runs in self.runs.chunk_by(are_neighbours).flat_map(|runs| runs.chunks(longest)) {
             let Some(slot) = runs[0].slot else { continue };
             let bytes = runs[0].bytes.start..runs[runs.len() - 1].bytes.end;
-            writes.push(self.io.write_slots(slot, self.data.slice(bytes)));
+            let write = self.io.write_slots(slot, self.data.slice(bytes));
+            match pace {
+                ImportPace::Full => writes.push(write),
+                ImportPace::Sparing => write.await?,
+            }
         }
 
         // A failure waits for the other writes, for the same reason.

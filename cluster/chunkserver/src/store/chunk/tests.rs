@@ -141,16 +141,16 @@ fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
     let second = Address::new(Slot(first.0 + 1), 0);
     io.put(second, &vec![0xEE; BLOCK].into(), &[1]);
 
-    let end = 4 * PART_BLOCKS + 1;
+    let end = 5 * PART_BLOCKS + 1;
     let imports =
-        [3 * PART_BLOCKS..end, PART_BLOCKS..3 * PART_BLOCKS].map(|it| importing(&chunk, it));
-    for import in &imports {
-        wait(import.write()).expect("writes");
+        [4 * PART_BLOCKS..end, PART_BLOCKS..4 * PART_BLOCKS].map(|it| importing(&chunk, it));
+    for (import, pace) in imports.iter().zip([ImportPace::Full, ImportPace::Sparing]) {
+        wait(import.write(pace)).expect("writes");
     }
     wait(io.flush()).expect("flushes");
-    let read = wait(io.read(second, 3 * PART_BLOCKS as usize));
+    let read = wait(io.read(second, 4 * PART_BLOCKS as usize));
     let (stored, _) = read.expect("reads").expect("is readable");
-    assert!(stored == numbered(PART_BLOCKS..4 * PART_BLOCKS), "the slots have the data");
+    assert!(stored == numbered(PART_BLOCKS..5 * PART_BLOCKS), "the slots have the data");
     assert_eq!(chunk.parts(), 1, "before the map has them");
 
     for import in imports {
@@ -175,7 +175,7 @@ fn an_import_that_is_given_up_frees_its_slots() {
     let again = importing(&chunk, PART_BLOCKS..2 * PART_BLOCKS);
     assert_eq!(io.slabs.usage().used, 2 * one_slot, "no slot is taken out of line");
 
-    wait(import.write()).expect("writes");
+    wait(import.write(ImportPace::Full)).expect("writes");
     drop([import, again]);
     assert_eq!(io.slabs.usage().used, one_slot);
     assert_eq!(chunk.parts(), 1);

@@ -28,7 +28,7 @@ const SENT_PER_CHANGED: u64 = 2;
 /// A proposal is taken to change one item, and one more for each so many of its bytes.
 const ITEM_BYTES: usize = 512 << 10;
 /// Longest wait of a paced proposal, well below the time that clients give one attempt.
-const PACE_LIMIT: Duration = Duration::from_secs(1);
+const PACE_LIMIT: Duration = Duration::from_millis(500);
 
 /// The receivers of one group.
 #[derive(Default)]
@@ -172,6 +172,10 @@ impl TransferGuard<'_> {
         self.items = items;
         self.is_pacing = before.is_some_and(|before| items > before / 2);
         self.receivers.pacing.fetch_add(self.is_pacing.into(), Ordering::Relaxed);
+        self.is_pacing
+    }
+
+    pub(super) fn is_pacing(&self) -> bool {
         self.is_pacing
     }
 
