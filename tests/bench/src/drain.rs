@@ -4,6 +4,7 @@
 //! Called by `main`.
 
 use crate::fio::{self, Workload};
+use crate::replicated::grow_logs;
 use crate::report::median;
 use crate::{disk_baseline, load};
 use anyhow::{Context, anyhow};
@@ -84,6 +85,9 @@ fn drain(
         ..Shape::default()
     })?;
     let export = cluster.serve("bench", &span.to_string())?;
+    if !guests.is_empty() {
+        grow_logs(&export, span)?;
+    }
     fio::prefill(&export.uri(), span)?;
 
     let old =

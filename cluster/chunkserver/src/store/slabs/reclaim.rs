@@ -6,7 +6,7 @@
 
 use super::{CHECKPOINT_ROOM, Slabs, available};
 use crate::store::chunk_map::Slot;
-use crate::store::slab::{SLOT_BYTES, STEP, Slab};
+use crate::store::slab::{SLOT_BYTES, Slab};
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs;
 use std::io;
@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 /// Slots that get their space back at once.
 const BACK_AT_ONCE: usize = 64;
+/// Slots that one step of a deletion frees: 1 MiB. Guests' requests queue behind a longer discard.
+const FREED_AT_ONCE: u32 = 16;
 /// Gives the space of a range back to the filesystem.
 const HOLE: FallocateFlags =
     FallocateFlags::FALLOC_FL_PUNCH_HOLE.union(FallocateFlags::FALLOC_FL_KEEP_SIZE);
@@ -44,14 +46,14 @@ impl Slabs {
     /// Deletes a slab that was withdrawn, and makes new ones meanwhile. A filesystem that discards
     /// what is freed can take seconds for one slab, and writes use up the free slots sooner.
     pub(super) fn delete_in_steps(&self, slab: &Slab) {
-        for first in (slab.first..slab.first + slab.slots).step_by(STEP as usize).skip(1) {
+        for first in (slab.first..slab.first + slab.slots).step_by(FREED_AT_ONCE as usize) {
             // A refusal would count as a full disk, although this slab's space is about to be free.
             let two_slabs = 2 * u64::from(self.largest);
             if self.lock().space.all() + two_slabs <= self.limit && self.room() >= two_slabs {
                 self.top_up();
             }
 
-            if set_space(slab, Slot(first), STEP, HOLE).is_err() {
+            if set_space(slab, Slot(first), FREED_AT_ONCE, HOLE).is_err() {
                 break;
             }
         }

@@ -83,7 +83,7 @@ fn slabs_are_made_while_another_is_deleted() {
 
     assert!(slabs.usage().free >= CHUNK && !idle.path().exists());
     let file = idle.file().expect("is still open");
-    assert!(file.metadata().expect("is there").blocks() * 512 < 2 * CHUNK, "little was left");
+    assert!(file.metadata().expect("is there").blocks() * 512 < MIB, "little was left");
 }
 
 #[test]
