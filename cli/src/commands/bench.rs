@@ -144,7 +144,7 @@ async fn measure(
     // So that no guest is refused for the space that this takes.
     let writer = writer.with_priority(SpacePriority::Background);
 
-    let watch = Watch::of_pool(&cluster.mds, &pool).await;
+    let watch = Watch::of_pool(&cluster.mds, &pool).await?;
     let progress = Progress::new(format!("filling {name}"), Unit::Bytes, args.progress, output);
     watch.during(workload::fill(&writer, progress)).await.0?;
 
@@ -167,13 +167,18 @@ async fn measure(
 /// refuse guests.
 async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Result<()> {
     let pools = match mds.pools().await {
-        // A tenant's host may not see pools. The tenant's own limit holds there.
-        Err(spline_admin::Error::Refused { .. }) => Vec::new(),
+        Err(spline_admin::Error::Unsupported { .. }) => return Ok(()),
         listed => listed?,
     };
     let Some(found) = pools.iter().find(|it| it.name == pool) else { return Ok(()) };
+    let fits = size.0 <= found.available_bytes / 2;
     ensure!(
-        size.0 <= found.available_bytes / 2,
+        fits || found.complete,
+        "not all disks of the pool have reported their space; try again in some seconds, or see \
+         spline status: pool={pool}"
+    );
+    ensure!(
+        fits,
         "the scratch volume may take half of what is available in its pool; choose a smaller \
          --size, see spline df: size={size} available={} pool={pool}",
         ByteSize(found.available_bytes)

@@ -8,7 +8,7 @@ use crate::service_time::{TimingGuard, lock};
 use crate::write_batch::{BatchOutcome, BatchReporter, FileWrite};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::{BoxFuture, join_all};
 use prometheus_client::registry::Registry;
 use std::fs::File;
 use std::sync::{Arc, Mutex};
@@ -193,7 +193,7 @@ impl DiskQueue {
 
         // Injected faults and short transfers need the general way.
         let each = writes.iter().map(|it| self.write(&it.file, it.at, it.data.clone()));
-        try_join_all(each).await.map(drop)
+        join_all(each).await.into_iter().collect()
     }
 
     /// Returns whether all writes were complete.

@@ -97,8 +97,8 @@ pub(crate) struct Member {
     pub(crate) renewals: AtomicU64,
     /// When this replica may stand for election again.
     pub(crate) campaign_not_before: Mutex<Option<Moment>>,
-    /// The end of this replica's log when it last became the next candidate.
-    refused_at: Mutex<Option<LogId>>,
+    /// See [`Member::refused_at`].
+    refused_at: Mutex<Option<Moment>>,
     wake: Arc<Notify>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
     pub(crate) stopped: AtomicBool,
@@ -299,11 +299,10 @@ impl Member {
         answer
     }
 
-    /// Whether a candidate has asked in vain that would vote for this replica. This replica then
+    /// When a candidate has last asked in vain that would vote for this replica. This replica then
     /// need not wait for its own turn.
-    pub(crate) fn is_next_candidate(&self) -> bool {
-        let refused_at = *self.refused_at.lock();
-        refused_at.is_some() && refused_at == self.log.last()
+    pub(crate) fn refused_at(&self) -> Option<Moment> {
+        *self.refused_at.lock()
     }
 
     pub(crate) async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
@@ -313,7 +312,7 @@ impl Member {
         // A second follower has the shorter log, or has heard the leader a moment later.
         let is_equal = request.last_log_id == last && !self.health.is_last_choice();
         if request.last_log_id < last || (is_withheld && is_equal) {
-            *self.refused_at.lock() = last;
+            *self.refused_at.lock() = Some(Moment::now());
             self.wake.notify_one();
         }
 

@@ -106,7 +106,7 @@ impl Clock {
                 NextAction::Leader => leads = true,
                 NextAction::Later(due) => next = next.min(due),
                 NextAction::Voter { voters, candidate } => {
-                    let due = deadline(host, member, &voters);
+                    let due = deadline(host, member, &voters, now);
                     next = next.min(now + LOOK_EVERY);
                     if now < due {
                         next = next.min(due);
@@ -316,12 +316,13 @@ fn set_retry(member: &Member, at: Moment) {
 
 /// When this replica may stand for election: after the end of the lease that it knows of, in the
 /// group's order of preference. A host that should not lead stands only if no other has won by
-/// then: it may alone have the newest entries.
-fn deadline(host: &HostState, member: &Member, voters: &[NodeId]) -> Moment {
+/// then, or if it has just refused a candidate: it may alone have the newest entries.
+fn deadline(host: &HostState, member: &Member, voters: &[NodeId], now: Moment) -> Moment {
     let reluctance =
         if host.health.is_last_choice() { host.timing.election_min } else { Duration::ZERO };
     let in_turn = |voters| reluctance + RANK_STEP * rank(member.id, member.node, voters);
-    let delay = |voters| if member.is_next_candidate() { Duration::ZERO } else { in_turn(voters) };
+    let is_next = member.refused_at().is_some_and(|at| now < at + RETRY);
+    let delay = |voters| if is_next { Duration::ZERO } else { in_turn(voters) };
     let Some(given) = member.promise.to_other(member.node) else {
         return member.started + delay(voters);
     };

@@ -39,10 +39,13 @@ pub(super) struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     /// It is empty on a tenant's host, which may not see chunkservers.
-    pub(super) async fn of_pool(mds: &'a MdsClient, pool: &str) -> Self {
-        let all = mds.status().await.map(|status| status.chunkservers).unwrap_or_default();
+    pub(super) async fn of_pool(mds: &'a MdsClient, pool: &str) -> spline_admin::Result<Self> {
+        let all = match mds.status().await {
+            Err(spline_admin::Error::Refused { .. }) => Vec::new(),
+            status => status?.chunkservers,
+        };
         let chunkservers = all.iter().filter(|it| it.pool == pool).map(|it| it.id).collect();
-        Self { mds, chunkservers }
+        Ok(Self { mds, chunkservers })
     }
 
     /// Does `work`, and measures meanwhile. Chunkservers report often only some seconds after the

@@ -158,14 +158,16 @@ async fn a_voter_stands_first_once_a_candidate_with_a_shorter_log_has_asked() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let log: [&[&[u64]]; 2] = [&[&[1, 2, 3]], &[&[1, 2, 3]]];
     let (host, group, _) = left_with(dir.path(), 1, &log).await;
-    let due = || deadline(&host.0, &group.member, &[1, 2, 3].map(NodeId));
-    let in_turn = due();
+    let due = |now| deadline(&host.0, &group.member, &[1, 2, 3].map(NodeId), now);
+    let begun = Moment::now();
+    let in_turn = due(begun);
 
     for (candidate_has, is_earlier) in [(1, false), (0, true)] {
         let last = log_id(&LogPosition { term: 1, node: 3, index: candidate_has });
         let _answer = group.member.pre_vote(VoteRequest::new(Vote::new(2, 2), Some(last))).await;
-        assert_eq!(due() < in_turn, is_earlier);
+        assert_eq!(due(begun) < in_turn, is_earlier);
     }
+    assert_eq!(due(Moment::now() + RETRY), in_turn, "an old refusal does not count");
     host.shutdown().await;
 }
 
@@ -188,7 +190,7 @@ async fn a_voter_stands_first_once_its_promise_has_refused_an_equal_candidate() 
         }
     };
     tokio::time::timeout(PATIENCE, refusal).await.expect("the vote is withheld");
-    assert!(member.is_next_candidate());
+    assert!(member.refused_at().is_some());
     host.shutdown().await;
 }
 

@@ -16,6 +16,15 @@ fn volumes(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     names(cluster.run("volume ls")?)
 }
 
+/// Starts a cluster, and waits until it knows its space.
+fn reporting(shape: &Shape) -> anyhow::Result<Cluster> {
+    let cluster = Cluster::start_as(shape)?;
+    wait_until("the space of the pool", START_LIMIT, || {
+        Ok((cluster.run("pool ls")?[0]["complete"] == true).then_some(()))
+    })?;
+    Ok(cluster)
+}
+
 /// Starts a long run, and waits until it has its volume.
 fn start(cluster: &Cluster) -> anyhow::Result<Child> {
     let mut command = cluster.command(&["bench", "--size", "16M", "--time", "1h"])?;
@@ -26,8 +35,7 @@ fn start(cluster: &Cluster) -> anyhow::Result<Child> {
 
 #[test]
 fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Result<()> {
-    let cluster = Cluster::start_as(&Shape::one_disk())?;
-    cluster.wait_for_heartbeats()?;
+    let cluster = reporting(&Shape::one_disk())?;
     cluster.create_volume("bench", "16M")?;
 
     let report = cluster.run("bench --size 16M --time 1s")?;
@@ -56,8 +64,7 @@ fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Resul
 
 #[test]
 fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Result<()> {
-    let cluster = Cluster::start_as(&Shape { lease: "3s", ..Shape::one_disk() })?;
-    cluster.wait_for_heartbeats()?;
+    let cluster = reporting(&Shape { lease: "3s", ..Shape::one_disk() })?;
     cluster.run("cluster set trash_time=1d")?;
 
     let child = start(&cluster)?;
@@ -81,7 +88,7 @@ fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Resu
 fn wrong_values_and_a_volume_that_would_fill_the_pool_are_refused_with_a_remedy()
 -> anyhow::Result<()> {
     let shape = Shape { chunkserver_config: "capacity = \"64M\"\n", ..Shape::one_disk() };
-    let cluster = Cluster::start_as(&shape)?;
+    let cluster = reporting(&shape)?;
 
     for (flag, value, code, text) in [
         ("--size", "1M", 2, "at least 16 MiB"),

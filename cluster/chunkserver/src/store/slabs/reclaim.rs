@@ -6,7 +6,7 @@
 
 use super::{CHECKPOINT_ROOM, Slabs, available};
 use crate::store::chunk_map::Slot;
-use crate::store::slab::{SLOT_BYTES, Slab};
+use crate::store::slab::{SLOT_BYTES, STEP, Slab};
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs;
 use std::io;
@@ -46,10 +46,16 @@ impl Slabs {
     /// Deletes a slab that was withdrawn, and makes new ones meanwhile. A filesystem that discards
     /// what is freed can take seconds for one slab, and writes use up the free slots sooner.
     pub(super) fn delete_in_steps(&self, slab: &Slab) {
+        let refusals = self.lock().refusals;
         for first in (slab.first..slab.first + slab.slots).step_by(FREED_AT_ONCE as usize) {
+            // The next start deletes it.
+            if self.lock().stopping {
+                return;
+            }
+
             // A refusal would count as a full disk, although this slab's space is about to be free.
-            let two_slabs = 2 * u64::from(self.largest);
-            if self.lock().space.all() + two_slabs <= self.limit && self.room() >= two_slabs {
+            self.measure_room();
+            if self.room() >= STEP.into() && self.lock().refusals == refusals {
                 self.top_up();
             }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::store::slot_io::tests::wait;
 use spline_types::space::SpacePriority;
+use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
@@ -73,14 +74,16 @@ fn space_is_made_ahead_and_comes_back() {
 
 #[test]
 fn slabs_are_made_while_another_is_deleted() {
-    let (_dir, slabs) = serving(1, 0);
+    let (_dir, slabs) = serving(1, 4 * CHUNK);
     until("spare space", || slabs.usage().free >= CHUNK);
     slabs.stop();
 
     let idle = slabs.withdraw_idle(0).expect("it has no data");
-    assert_eq!(slabs.usage().free, 0);
     slabs.delete_in_steps(&idle);
+    assert!(slabs.usage().free == 0 && idle.path().exists(), "a stop does not wait for it");
 
+    slabs.lock().stopping = false;
+    slabs.delete_in_steps(&idle);
     assert!(slabs.usage().free >= CHUNK && !idle.path().exists());
     let file = idle.file().expect("is still open");
     assert!(file.metadata().expect("is there").blocks() * 512 < MIB, "little was left");
@@ -162,7 +165,6 @@ fn the_log_comes_first() {
 
 #[test]
 fn free_slots_are_lent_while_others_need_the_space() {
-    use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().expect("tempdir");
     let needs = Arc::new(AtomicU64::new(0));
     let asked = Arc::clone(&needs);
@@ -269,7 +271,6 @@ fn the_fill_counts_what_is_promised() {
 
 #[test]
 fn a_sparse_slab_gets_its_space_unless_the_directory_is_marked() {
-    use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().expect("tempdir");
     let file = fs::File::create(dir.path().join(Kind::Made.name(0))).expect("creates");
     file.set_len(Slab::bytes(STEP)).expect("grows");

@@ -130,7 +130,7 @@ impl<S> Backlog<S> {
     }
 
     fn release_all(&mut self) {
-        if !self.streams.is_empty() {
+        if self.since.is_some() {
             self.overdue_in_a_row = 0;
         }
         self.streams.clear();

@@ -7,7 +7,8 @@
 //! A receiver needs the log from its snapshot on, so that part is kept until it has caught up. The
 //! log has limits, though. If it has to be purged, the receiver is *outrun* and needs another
 //! snapshot, of what has changed meanwhile. Usually that one is far smaller. If it is not, the
-//! group's proposals are paced by the transfer, so that the next one is.
+//! group's proposals are paced by the transfer, so that the next one is. That fails only if
+//! clients have more in flight than the transfer sends within [`PACE_LIMIT`].
 
 use spline_types::lock::Mutex;
 use std::collections::{HashMap, HashSet};

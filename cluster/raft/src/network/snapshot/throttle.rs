@@ -3,6 +3,7 @@
 //! Called by `snapshot::send`. Transfers never exceed the configured rate. While the host also
 //! serves clients, they take at most a third of the time: each item is followed by a pause twice as
 //! long as it took. A busy disk or network thus slows them down by itself, and they never stop.
+//! A transfer that paces proposals takes no pauses.
 
 use spline_types::lock::Mutex;
 use std::time::Duration;
@@ -23,8 +24,10 @@ pub(crate) struct Throttle {
 }
 
 struct State {
-    /// When the next item may begin.
+    /// When the rate allows the next item,
     free_at: Instant,
+    /// and when the last pause for clients ends.
+    paused_until: Instant,
     /// The host's count of requests, and when it was last seen to change.
     requests: u64,
     asked_at: Option<Instant>,
@@ -33,7 +36,8 @@ struct State {
 impl Throttle {
     /// 0 means no limit of bytes.
     pub(crate) fn new(bytes_per_second: u64) -> Throttle {
-        let state = State { free_at: Instant::now(), requests: 0, asked_at: None };
+        let now = Instant::now();
+        let state = State { free_at: now, paused_until: now, requests: 0, asked_at: None };
         Throttle { bytes_per_second, state: Mutex::new(state) }
     }
 
@@ -53,7 +57,7 @@ impl Throttle {
     }
 
     /// Returns when an item of `bytes` may be sent. `taken` is the time that the item before it
-    /// took from clients.
+    /// took from clients. If that is zero, the item does not wait for the pauses of others either.
     pub(super) fn next_send_time(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
         let by_rate = match self.bytes_per_second {
             0 => Duration::ZERO,
@@ -61,7 +65,13 @@ impl Throttle {
         };
         let mut state = self.state.lock();
         let start = state.free_at.max(now);
-        state.free_at = start + by_rate.max(TIME_SHARE * taken.min(ITEM_TIME_MAX));
+        state.free_at = start + by_rate;
+        if taken.is_zero() {
+            return start;
+        }
+
+        let start = start.max(state.paused_until);
+        state.paused_until = start + TIME_SHARE * taken.min(ITEM_TIME_MAX);
         start
     }
 }
@@ -74,11 +84,11 @@ mod tests {
     fn an_item_costs_its_bytes_or_three_times_its_time() {
         let throttle = Throttle::new(1000);
         let now = Instant::now();
-        let items = [(500, 0), (500, 10), (1, 30), (1, 60_000), (1, 0)];
+        let items = [(500, 0), (500, 10), (1, 30), (1, 60_000), (1, 0), (1, 1)];
         let times = items.map(|(bytes, ms)| {
             (throttle.next_send_time(bytes, Duration::from_millis(ms), now) - now).as_millis()
         });
-        assert_eq!(times, [0, 500, 1000, 1090, 1390]);
+        assert_eq!(times, [0, 500, 1000, 1090, 1002, 1390]);
     }
 
     #[test]
