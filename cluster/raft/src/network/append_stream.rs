@@ -28,7 +28,7 @@ use tokio::time::{Instant, Interval, interval_at};
 
 use super::acks::Acks;
 use super::peers::Link;
-use super::second_follower::{Followers, Place, Release};
+use super::second_follower::{Followers, Rank, Release};
 use super::{broken, unexpected, unreachable};
 use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
 use crate::follower_lease::Lease;
@@ -128,7 +128,7 @@ struct Session<S> {
     input_ended: bool,
     batching: Batching,
     /// As of the last message with entries.
-    place: Place,
+    rank: Rank,
     deferred: Option<Deferred>,
     positions: Positions,
     late: Option<LateAnswers>,
@@ -174,7 +174,7 @@ where
         input,
         input_ended: false,
         batching,
-        place: Place::Unranked,
+        rank: Rank::Unranked,
         deferred: None,
         positions: Positions::default(),
         late: None,
@@ -307,10 +307,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
     /// Returns `Some` if a message with entries shall wait for a batch.
     fn defer(&mut self, append: &AppendRequest) -> Option<Release> {
         let followers = self.batching.followers.as_ref()?;
-        self.place = followers.place_of(self.to.node);
+        self.rank = followers.rank_of(self.to.node);
 
         let may_wait = self.is_open && self.positions.urgent <= self.positions.sent_commit;
-        let release = may_wait.then(|| followers.defer(self.place, append)).flatten();
+        let release = may_wait.then(|| followers.defer(self.rank, append)).flatten();
         if release.is_none() {
             followers.note_sent(append);
         }
@@ -365,7 +365,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         // Not those of a peer that catches up, or during a change of members. The second follower
         // waits only while openraft knows that the first has everything.
         let may_be_late = self.batching.is_on
-            && self.place != Place::First
+            && self.rank != Rank::First
             && bytes < LATE_BYTES
             && last > append.leader_commit
             && positions.urgent <= append.leader_commit;

@@ -97,7 +97,7 @@ impl Deferrals {
 
 /// What a follower's stream is to its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Rank {
     /// Commits rely on its answers.
     First,
     /// Commits can do without it, as long as the leader and the first follower keep up.
@@ -123,23 +123,23 @@ impl Followers {
         self.raft.get_or_init(|| raft);
     }
 
-    pub(crate) fn place_of(&self, follower: NodeId) -> Place {
+    pub(crate) fn rank_of(&self, follower: NodeId) -> Rank {
         let raft = self.raft.get().filter(|_| self.host.level.get() >= Level::DEFERRED_APPENDS);
         let other = raft.and_then(|raft| OtherFollower::of(&raft.borrow_watched(), follower));
         let Some(OtherFollower { node, are_others_current }) = other else {
-            return Place::Unranked;
+            return Rank::Unranked;
         };
 
         let first = self.host.state.lock().ranking.first_of(follower.host(), node.host());
         if first == follower.host() {
-            return Place::First;
+            return Rank::First;
         }
-        Place::Second { first, are_others_current }
+        Rank::Second { first, are_others_current }
     }
 
-    /// Returns `Some` if a stream in this `place` shall keep `append` back, and all that follows.
-    pub(crate) fn defer(&self, place: Place, append: &AppendRequest) -> Option<Release> {
-        let Place::Second { first, are_others_current: true } = place else { return None };
+    /// Returns `Some` if a stream of this `rank` shall keep `append` back, and all that follows.
+    pub(crate) fn defer(&self, rank: Rank, append: &AppendRequest) -> Option<Release> {
+        let Rank::Second { first, are_others_current: true } = rank else { return None };
         let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?.clone();
         // A follower that catches up would wait again and again.
         if append.entries.last().map(|it| it.log_id.index) < raft.borrow_watched().last_log_index {

@@ -8,6 +8,7 @@ use prometheus_client::registry::Registry;
 
 use super::*;
 use crate::error::ProposeError;
+use crate::follower_lease::Lease;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};
 use crate::openraft_types::{AppendRequest, Entry, Membership, Vote, VoteRequest, log_id};
@@ -181,7 +182,8 @@ async fn a_voter_stands_first_once_its_promise_has_refused_an_equal_candidate() 
     // The promise may end before the candidate asks, if the machine stalls.
     let refusal = async {
         loop {
-            let is_heard = member.hears(last.leader_id, crate::follower_lease::Lease::Half, 0);
+            let begun = member.promise.append_begins(Lease::Half);
+            let is_heard = member.promise.accepted(last.leader_id, true, begun);
             let answer = member.pre_vote(VoteRequest::new(Vote::new(2, 2), Some(last))).await;
             if is_heard && answer.is_err() {
                 return;
