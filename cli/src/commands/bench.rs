@@ -23,7 +23,7 @@ use spline_admin::volumes::{Attributes, SnapshotDisposal};
 use spline_client::VolumeWriter;
 use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, ByteSize, PoolName, VolumeName};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use usage::{Usage, Watch};
 use workload::{LARGE_BYTES, Speed, Workload};
 
@@ -31,6 +31,10 @@ use workload::{LARGE_BYTES, Speed, Workload};
 const SIZE_MIN: ByteSize = ByteSize(16 << 20);
 /// Longest run of one workload.
 const SECONDS_MAX: u32 = 3600;
+/// How long the command waits until the pool's disks have reported their space, as after a start,
+const REPORTS_WAIT: Duration = Duration::from_secs(10);
+/// and how often it asks.
+const REPORTS_PAUSE: Duration = Duration::from_millis(500);
 /// How the holder of a session begins if it is this command.
 const HOLDER: &str = "bench:";
 
@@ -100,13 +104,13 @@ pub(crate) async fn run(args: Bench, caller: &Caller) -> anyhow::Result<()> {
         Attributes { pool: args.pool.clone(), encrypt: args.encrypt, ..Attributes::default() };
     // The name is new, or this is refused.
     mds.create_provisional(&name, &name, args.size, BlockSize::B4096, &attributes).await?;
-    let measured = interrupt.or(Box::pin(measure(&cluster, &name, &args, output))).await;
+    let measured = Box::pin(in_session(&cluster, &name, &args, output, &mut interrupt)).await;
 
     if let Err(error) = mds.delete(&name, true, Some(SnapshotDisposal::Delete), true).await {
         output
             .warn(&format!("the cluster will delete {name} by itself, in place of this: {error}"));
     }
-    output.print(&measured.context("interrupted")??, Report::text)
+    output.print(&measured?, Report::text)
 }
 
 impl Bench {
@@ -132,51 +136,71 @@ impl Bench {
     }
 }
 
-async fn measure(
+/// Measures, and ends the session in any case: a volume with a lease can not be deleted.
+async fn in_session(
     cluster: &Cluster,
     name: &VolumeName,
     args: &Bench,
     output: Output,
+    interrupt: &mut Interrupt,
 ) -> anyhow::Result<Report> {
     let pool = cluster.mds.get(name).await?.pool;
     ensure_room(&cluster.mds, &pool, args.size).await?;
+    let watch = Watch::of_pool(&cluster.mds, &pool).await?;
+
     let (writer, _) = cluster.open_writer(name, HOLDER).await?;
     // So that no guest is refused for the space that this takes.
     let writer = writer.with_priority(SpacePriority::Background);
+    let measured = interrupt.or(Box::pin(measure(&watch, &writer, name, args, output))).await;
+    if let Some(Err(fault)) = interrupt.or(writer.close()).await {
+        output.warn(&format!("can not close the scratch volume: {fault}"));
+    }
 
-    let watch = Watch::of_pool(&cluster.mds, &pool).await?;
+    Ok(Report { pool, size_bytes: args.size.0, workloads: measured.context("interrupted")?? })
+}
+
+async fn measure(
+    watch: &Watch<'_>,
+    writer: &VolumeWriter,
+    name: &VolumeName,
+    args: &Bench,
+    output: Output,
+) -> anyhow::Result<Vec<Row>> {
     let progress = Progress::new(format!("filling {name}"), Unit::Bytes, args.progress, output);
-    watch.during(workload::fill(&writer, progress)).await.0?;
+    watch.during(workload::fill(writer, progress)).await.0?;
 
     let is_chosen = |it: &&Workload| args.workloads.is_empty() || args.workloads.contains(it);
     let mut workloads = Vec::new();
     for &workload in Workload::value_variants().iter().filter(is_chosen) {
         let progress = Progress::new(workload.name(), Unit::Things("s"), args.progress, output);
         let time = Duration::from_secs(args.time.into());
-        workloads.push(row(&watch, &writer, workload, time, progress).await?);
+        workloads.push(row(watch, writer, workload, time, progress).await?);
     }
-
-    // The figures stand, and the deletion ends the session too.
-    if let Err(fault) = writer.close().await {
-        output.warn(&format!("can not close the scratch volume: {fault}"));
-    }
-    Ok(Report { pool, size_bytes: args.size.0, workloads })
+    Ok(workloads)
 }
 
 /// A wrong size must not fill the pool. Mirrors and moves would pause, and older chunkservers would
 /// refuse guests.
 async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Result<()> {
-    let pools = match mds.pools().await {
-        Err(spline_admin::Error::Unsupported { .. }) => return Ok(()),
-        listed => listed?,
+    let asked_until = Instant::now() + REPORTS_WAIT;
+    let (found, fits) = loop {
+        let pools = match mds.pools().await {
+            Err(spline_admin::Error::Unsupported { .. }) => return Ok(()),
+            listed => listed?,
+        };
+        let Some(found) = pools.into_iter().find(|it| it.name == pool) else { return Ok(()) };
+        let fits = size.0 <= found.available_bytes / 2;
+        if fits || found.complete {
+            break (found, fits);
+        }
+
+        ensure!(
+            Instant::now() < asked_until,
+            "not all disks of the pool have reported their space, see spline status: pool={pool}"
+        );
+        tokio::time::sleep(REPORTS_PAUSE).await;
     };
-    let Some(found) = pools.iter().find(|it| it.name == pool) else { return Ok(()) };
-    let fits = size.0 <= found.available_bytes / 2;
-    ensure!(
-        fits || found.complete,
-        "not all disks of the pool have reported their space; try again in some seconds, or see \
-         spline status: pool={pool}"
-    );
+
     ensure!(
         fits,
         "the scratch volume may take half of what is available in its pool; choose a smaller \

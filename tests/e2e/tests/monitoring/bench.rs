@@ -16,26 +16,25 @@ fn volumes(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     names(cluster.run("volume ls")?)
 }
 
-/// Starts a cluster, and waits until it knows its space.
-fn reporting(shape: &Shape) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start_as(shape)?;
-    wait_until("the space of the pool", START_LIMIT, || {
-        Ok((cluster.run("pool ls")?[0]["complete"] == true).then_some(()))
-    })?;
-    Ok(cluster)
-}
-
-/// Starts a long run, and waits until it has its volume.
+/// Starts a long run, and waits until it writes to its volume.
 fn start(cluster: &Cluster) -> anyhow::Result<Child> {
     let mut command = cluster.command(&["bench", "--size", "16M", "--time", "1h"])?;
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    wait_until("the scratch volume", START_LIMIT, || Ok(volumes(cluster)?.pop()))?;
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    wait_until("the scratch volume", START_LIMIT, || {
+        if child.try_wait()?.is_some() {
+            return Ok(Some(()));
+        }
+        let Some(name) = volumes(cluster)?.pop() else { return Ok(None) };
+        let info = cluster.spline(&["volume", "info", &name])?;
+        Ok((info["segments_allocated"] == 1).then_some(()))
+    })?;
+    ensure!(child.try_wait()?.is_none(), "it has ended: {:?}", child.wait_with_output());
     Ok(child)
 }
 
 #[test]
 fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Result<()> {
-    let cluster = reporting(&Shape::one_disk())?;
+    let cluster = Cluster::start_as(&Shape::one_disk())?;
     cluster.create_volume("bench", "16M")?;
 
     let report = cluster.run("bench --size 16M --time 1s")?;
@@ -64,7 +63,7 @@ fn each_workload_has_figures_and_other_volumes_stay_untouched() -> anyhow::Resul
 
 #[test]
 fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Result<()> {
-    let cluster = reporting(&Shape { lease: "3s", ..Shape::one_disk() })?;
+    let cluster = Cluster::start_as(&Shape { lease: "3s", ..Shape::one_disk() })?;
     cluster.run("cluster set trash_time=1d")?;
 
     let child = start(&cluster)?;
@@ -88,7 +87,7 @@ fn the_scratch_volume_goes_after_an_interrupt_and_after_a_kill() -> anyhow::Resu
 fn wrong_values_and_a_volume_that_would_fill_the_pool_are_refused_with_a_remedy()
 -> anyhow::Result<()> {
     let shape = Shape { chunkserver_config: "capacity = \"64M\"\n", ..Shape::one_disk() };
-    let cluster = reporting(&shape)?;
+    let cluster = Cluster::start_as(&shape)?;
 
     for (flag, value, code, text) in [
         ("--size", "1M", 2, "at least 16 MiB"),
