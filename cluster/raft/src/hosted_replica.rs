@@ -299,8 +299,8 @@ impl Member {
         answer
     }
 
-    /// When a candidate has last asked in vain that would vote for this replica. This replica then
-    /// need not wait for its own turn.
+    /// When this replica last refused the pre-vote of a candidate whose log is no longer than its
+    /// own. It can win that candidate's vote, so it need not wait for its own turn.
     pub(crate) fn refused_at(&self) -> Option<Moment> {
         *self.refused_at.lock()
     }

@@ -48,8 +48,8 @@ impl<'a> Watch<'a> {
         Ok(Self { mds, chunkservers })
     }
 
-    /// Does `work`, and measures meanwhile. Chunkservers report often only some seconds after the
-    /// first such call has begun.
+    /// Does `work`, and measures meanwhile. The first call makes the chunkservers report often,
+    /// which takes some seconds.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> (T, Usage) {
         let (begun, command_before, host_before) =
             (Instant::now(), thread_time(), HostTicks::now());

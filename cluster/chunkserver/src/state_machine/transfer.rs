@@ -186,8 +186,8 @@ impl SnapshotSink for Sink {
     }
 
     fn write(&mut self, item: u32, data: Bytes) -> BoxFuture<'static, io::Result<()>> {
-        // A sender with guests waits for each item. One without sends the next while this disk
-        // works, unless the disk has time to spare. Each item under way holds `work`.
+        // A sender that serves guests sends one item at a time. Otherwise items overlap whenever
+        // this disk is the limit. Each item under way holds a clone of `work`.
         let is_alone = Arc::strong_count(&self.work) == 1;
         let pace = if is_alone { ImportPace::Sparing } else { ImportPace::Full };
 

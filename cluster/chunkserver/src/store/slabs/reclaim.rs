@@ -14,7 +14,8 @@ use std::sync::Arc;
 
 /// Slots that get their space back at once.
 const BACK_AT_ONCE: usize = 64;
-/// Slots that one step of a deletion frees: 1 MiB. Guests' requests queue behind a longer discard.
+/// Slots that one step of a deletion frees: 1 MiB. The filesystem may discard them on the disk, and
+/// guests' requests wait meanwhile.
 const FREED_AT_ONCE: u32 = 16;
 /// Gives the space of a range back to the filesystem.
 const HOLE: FallocateFlags =
