@@ -27,7 +27,11 @@ fn defer_writes(nodes: &[impl Borrow<Node>]) -> usize {
         let leading = nodes[leader(nodes)].borrow();
         (0..4).try_for_each(|_| leading.propose(1, "deferred").map(drop)).ok()?;
         std::thread::sleep(Duration::from_millis(50));
-        nodes.iter().position(|node| last_index(node.borrow()) + 4 <= last_index(leading))
+
+        // A follower may also lag because it is slow, after its batch was released.
+        let is_waiting = leading.count("appends_deferred") > leading.count("overdue_commits");
+        let lags = |node: &Node| is_waiting && last_index(node) + 4 <= last_index(leading);
+        nodes.iter().position(|node| lags(node.borrow()))
     })
 }
 
@@ -63,15 +67,19 @@ fn it_makes_the_quorum_if_the_disk_of_the_leader_or_of_the_first_follower_hangs(
                 let answer = nodes[0].group.propose(command(1, value));
                 nodes[0].run(async { tokio::time::timeout(NEVER / 60, answer).await })
             };
-            let overdue = nodes[0].count("overdue_commits");
+            let deferred = || nodes[0].count("appends_deferred");
+            let batches = deferred();
             propose("hedged").expect("is answered").expect("a majority has it");
-            until("the cause", || (nodes[0].count("overdue_commits") > overdue).then_some(()));
+            until("the cause", || (nodes[0].count("overdue_commits") >= batches).then_some(()));
 
-            // Later writes wait for no timer.
-            propose("next").expect("is answered").expect("a majority has it");
-            let deferred = nodes[0].count("appends_deferred");
-            propose("last").expect("is answered").expect("a majority has it");
-            assert_eq!(nodes[0].count("appends_deferred"), deferred);
+            // Later writes wait for no timer. The hung follower may still be given a batch, if the
+            // ranking changes. A fourth overdue commit would pause all batches.
+            let is_sent_at_once = |_| {
+                let before = deferred();
+                propose("later").expect("is answered").expect("a majority has it");
+                deferred() == before
+            };
+            assert!((0..3).any(is_sent_at_once));
         });
     }
 }
