@@ -34,7 +34,7 @@ use super::{Shared, index_of};
 use crate::blocking::{blocking, to_completion};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::{Freshness, PieceIndexes};
-use crate::store::chunk::{Import, ImportPace, PIECE_BLOCKS, PIECES};
+use crate::store::chunk::{Import, ImportWrites, PIECE_BLOCKS, PIECES};
 use crate::store::chunk_map::part_of;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{MapId, Maps, StoreError};
@@ -189,7 +189,7 @@ impl SnapshotSink for Sink {
         // A sender that serves guests sends one item at a time. Otherwise items overlap whenever
         // this disk is the limit. Each item under way holds a clone of `work`.
         let is_alone = Arc::strong_count(&self.work) == 1;
-        let pace = if is_alone { ImportPace::Sparing } else { ImportPace::Full };
+        let writes = if is_alone { ImportWrites::Short } else { ImportWrites::Large };
 
         let shared = Arc::clone(&self.shared);
         let work = Arc::clone(&self.work);
@@ -198,7 +198,7 @@ impl SnapshotSink for Sink {
             let Some(arrival) = arrival else { return Ok(()) };
 
             // Without a lock, so that the writes of several items overlap.
-            arrival.import.write(pace).await?;
+            arrival.import.write(writes).await?;
             work.lock().await.end_item(&shared, arrival).await
         }))
     }

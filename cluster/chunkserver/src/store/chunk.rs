@@ -46,7 +46,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-pub use import::{Import, ImportPace};
+pub use import::{Import, ImportWrites};
 pub use reads::{Blocks, PartHash, RunRead, Verified};
 pub use writes::DamagedBlock;
 pub(super) use writes::partial_blocks;

@@ -16,15 +16,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The slots of one write that spares guests: 128 KiB.
-const SPARING_SLOTS: usize = 2;
+const SHORT_WRITE_SLOTS: usize = 2;
 
 /// How an [`Import`] uses the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ImportPace {
+pub enum ImportWrites {
     /// Few large writes, all at once.
-    Full,
+    Large,
     /// Short writes, one after the other, because a sync of the log queues behind them.
-    Sparing,
+    Short,
 }
 
 /// Blocks on their way into a chunk.
@@ -50,16 +50,16 @@ impl Import {
     ///
     /// # Errors
     /// As [`SlotIo::write_slots`].
-    pub async fn write(&self, pace: ImportPace) -> Result<(), StoreError> {
-        let longest = if pace == ImportPace::Sparing { SPARING_SLOTS } else { usize::MAX };
+    pub async fn write(&self, size: ImportWrites) -> Result<(), StoreError> {
+        let longest = if size == ImportWrites::Short { SHORT_WRITE_SLOTS } else { usize::MAX };
         let mut writes = Vec::new();
         for runs in self.runs.chunk_by(are_neighbours).flat_map(|runs| runs.chunks(longest)) {
             let Some(slot) = runs[0].slot else { continue };
             let bytes = runs[0].bytes.start..runs[runs.len() - 1].bytes.end;
             let write = self.io.write_slots(slot, self.data.slice(bytes));
-            match pace {
-                ImportPace::Full => writes.push(write),
-                ImportPace::Sparing => write.await?,
+            match size {
+                ImportWrites::Large => writes.push(write),
+                ImportWrites::Short => write.await?,
             }
         }
 

@@ -144,8 +144,8 @@ fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
     let end = 5 * PART_BLOCKS + 1;
     let imports =
         [4 * PART_BLOCKS..end, PART_BLOCKS..4 * PART_BLOCKS].map(|it| importing(&chunk, it));
-    for (import, pace) in imports.iter().zip([ImportPace::Full, ImportPace::Sparing]) {
-        wait(import.write(pace)).expect("writes");
+    for (import, writes) in imports.iter().zip([ImportWrites::Large, ImportWrites::Short]) {
+        wait(import.write(writes)).expect("writes");
     }
     wait(io.flush()).expect("flushes");
     let read = wait(io.read(second, 4 * PART_BLOCKS as usize));
@@ -175,7 +175,7 @@ fn an_import_that_is_given_up_frees_its_slots() {
     let again = importing(&chunk, PART_BLOCKS..2 * PART_BLOCKS);
     assert_eq!(io.slabs.usage().used, 2 * one_slot, "no slot is taken out of line");
 
-    wait(import.write(ImportPace::Full)).expect("writes");
+    wait(import.write(ImportWrites::Large)).expect("writes");
     drop([import, again]);
     assert_eq!(io.slabs.usage().used, one_slot);
     assert_eq!(chunk.parts(), 1);
