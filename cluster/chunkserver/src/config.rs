@@ -96,6 +96,12 @@ pub struct Config {
     /// 0: both followers get each entry at once.
     #[serde(deserialize_with = "duration::in_millis")]
     pub second_follower_wait_ms: u64,
+    /// Whether the small writes of a healthy copyset take the short way through Raft.
+    pub direct_appends: bool,
+    /// No key of the file: see [`spline_raft::RaftConfig::direct_entries`]. The simulation lowers
+    /// it, to reach the limit often.
+    #[serde(skip)]
+    pub direct_entries: u64,
     /// Log that a copyset may have after its last checkpoint, such as `64M`. With more, a new
     /// checkpoint is made.
     #[serde(deserialize_with = "size::text")]
@@ -142,6 +148,8 @@ impl Default for Config {
             election_min_ms: 600,
             election_max_ms: 1000,
             second_follower_wait_ms: 20,
+            direct_appends: true,
+            direct_entries: 48,
             checkpoint_log: "64M".into(),
             log_segment: "64M".into(),
             log_segment_min: LOG_SEGMENT_MIN,

@@ -445,6 +445,7 @@ fn raft_config(
         snapshot_bytes_per_second: config.snapshot_rate()?,
         is_batching: true,
         second_follower_wait: Duration::from_millis(config.second_follower_wait_ms),
+        direct_entries: if config.direct_appends { config.direct_entries } else { 0 },
         wal: WalConfig {
             queue: Some(queue.clone()),
             ..WalConfig::on_disk_of(store::slabs::disk_bytes(&dir)?, config.log_segment()?)

@@ -38,9 +38,10 @@ enum LogAction {
 fn purgeable(member: &Member, checkpoint_log_bytes: u64) -> u64 {
     let lagging = |node: NodeId| {
         let raft = member.raft.borrow_watched();
-        let has = raft.replication.as_ref()?.get(&node.0)?.map_or(0, |id| id.index);
+        raft.replication.as_ref()?.get(&node.0)?;
+        let has = member.acks.matched(&raft, node).map_or(0, |id| id.index);
         let lacks_purged = raft.purged.is_some_and(|purged| has < purged.index);
-        (lacks_purged || has + CAUGHT_UP_ENTRIES < raft.last_log_index?).then_some(has)
+        (lacks_purged || has + CAUGHT_UP_ENTRIES < member.log.last()?.index).then_some(has)
     };
     let limit = checkpoint_log_bytes.saturating_mul(KEPT_CHECKPOINTS);
     let unneeded = member.receivers.unneeded(lagging, tokio::time::Instant::now());
@@ -162,6 +163,10 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
         Purge::Upto(index) => applied.min(index),
         Purge::All | Purge::Usual(_) => applied,
     };
+    let in_core = core_commit(member).await.unwrap_or(target).min(target);
+    let is_stuck = in_core < target;
+    let is_saved = || member.log.checkpoint() >= Some(target);
+
     let mut ask_at = tokio::time::Instant::now();
     let built = loop {
         let (built, running) = {
@@ -171,6 +176,7 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
         running.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
         match built {
             Some(built) if built.index >= target => break built,
+            Some(built) if is_stuck && built.index >= in_core && is_saved() => break built,
             // Asked again from time to time, because the build under way may be of an older state.
             _ if ask_at <= tokio::time::Instant::now() => {
                 member.replica.build_checkpoint().await?;
@@ -198,6 +204,20 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
         Some(index) => member.replica.purge(index).await,
         None => Ok(()),
     }
+}
+
+/// Has the core commit what this replica has committed without it. That needs a quorum. Returns
+/// the last index that the core has committed, if it is still behind after a while.
+async fn core_commit(member: &Member) -> Option<u64> {
+    member.direct.close();
+    let (mut raft, committed) = (member.raft.clone(), member.direct.committed());
+    let caught_up = async {
+        while raft.borrow_and_update().local_committed < committed && raft.changed().await.is_ok() {
+        }
+    };
+
+    tokio::time::timeout(member.timing.election_min, caught_up).await.err()?;
+    Some(member.raft.borrow_watched().local_committed.map_or(0, |id| id.index))
 }
 
 /// Makes a checkpoint although the last one has the same position. It ends even if the result is
@@ -233,7 +253,7 @@ mod tests {
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
         let (raft, parts) =
             host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
-        let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
+        let group = host.0.enter(GroupId(1), NodeId(1), raft.clone(), parts);
         group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
         until("it leads", &group, |group| {
             group.status().role == Role::Leader && group.status().applied == group.status().last_log

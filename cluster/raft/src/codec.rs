@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use spline_types::{Level, Versions};
 
 use crate::openraft_types::{Entry, LeaderId, LogId, Membership, StoredMembership, Vote};
-use crate::proposal_quota::EntryCommand;
+use crate::proposal_quota::{EntryCommand, EntryKind};
 use crate::vocabulary::LogCommand;
 
 /// Versions of the records on disk.
@@ -250,7 +250,9 @@ pub(crate) fn encode_entry(entry: Entry, level: Level) -> (u64, Bytes, LogComman
     let mut out = BytesMut::with_capacity(18);
     let kind = match &entry.payload {
         EntryPayload::Blank => KIND_BLANK,
-        EntryPayload::Normal(entry_command) if entry_command.is_bundle => KIND_BUNDLE,
+        EntryPayload::Normal(entry_command) if entry_command.kind == EntryKind::Bundle => {
+            KIND_BUNDLE
+        }
         EntryPayload::Normal(_) => KIND_COMMAND,
         EntryPayload::Membership(_) => KIND_MEMBERSHIP,
     };
@@ -282,7 +284,7 @@ pub(crate) fn decode_entry(
         KIND_BLANK => EntryPayload::Blank,
         KIND_COMMAND => EntryPayload::Normal(EntryCommand::from(command)),
         KIND_BUNDLE if version >= 2 => {
-            EntryPayload::Normal(EntryCommand { command, permit: None, is_bundle: true })
+            EntryPayload::Normal(EntryCommand { command, permit: None, kind: EntryKind::Bundle })
         }
         KIND_MEMBERSHIP => EntryPayload::Membership(reader.sets()?),
         value => return Err(DecodeError::Value { what: "entry kind", value: value.into() }),

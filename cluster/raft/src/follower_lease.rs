@@ -26,7 +26,8 @@
 //! build, so a leader whose process has died can be replaced after that time. A leader that is only
 //! silent gets the whole time (see `ticker`). The core's own lease is the half. It can not protect
 //! a whole one, so an append that asks for that is not acknowledged if any vote or campaign may
-//! have followed it in the core.
+//! have followed it in the core. The same holds for all appends of a leader for which the core
+//! keeps no lease any more (see `direct::gate`).
 //!
 //! A restart forgets all of this. If the disk says that the replica follows a leader, it therefore
 //! starts as if it had heard from that leader just now. The leader itself may be elected again at
@@ -184,10 +185,19 @@ pub(crate) struct AppendStart {
     campaigns: Campaigns,
     /// What the append asks for.
     lease: Lease,
+    /// Whether the core's own lease covers that.
+    is_covered: bool,
     /// Requests for votes that the core had answered by then.
     votes_answered: u64,
     /// Forced votes that the core had answered by then.
     forced: u64,
+}
+
+impl AppendStart {
+    /// For an append whose leader has no lease in the core.
+    pub(crate) fn without_core_lease(self) -> Self {
+        Self { is_covered: false, ..self }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -235,6 +245,7 @@ impl State {
         AppendStart {
             campaigns: self.campaigns,
             lease,
+            is_covered: lease == Lease::Half,
             votes_answered: self.votes_answered,
             forced: self.forced_answered,
         }
@@ -247,13 +258,12 @@ impl State {
         begun: AppendStart,
         now: Moment,
     ) -> bool {
-        let is_safe = match begun.lease {
-            Lease::Half => self.forced == begun.forced,
-            Lease::Whole => {
-                self.votes == 0
-                    && self.votes_answered == begun.votes_answered
-                    && self.campaigns == begun.campaigns
-            }
+        let is_safe = if begun.is_covered {
+            self.forced == begun.forced
+        } else {
+            self.votes == 0
+                && self.votes_answered == begun.votes_answered
+                && self.campaigns == begun.campaigns
         };
         // The answer to an older leader's message may come late. The promise to the newer leader
         // stands.

@@ -23,9 +23,8 @@ use openraft::{ChangeMembers, ServerState};
 use crate::checkpoints::{Purge, checkpoint, repeat_checkpoint};
 use crate::error::{ProposeError, RaftError};
 use crate::hosted_replica::Member;
-use crate::openraft_types::{LeaderId, position, proposer};
-use crate::proposal_quota::{ENTRY_COST, EntryCommand, ProposalQuota};
-use crate::proposal_rounds::Proposal;
+use crate::openraft_types::{LeaderId, Proposal, position, proposer};
+use crate::proposal_quota::{ENTRY_COST, EntryCommand, EntryKind, ProposalQuota};
 use crate::vocabulary::{Answer, GroupId, HostId, LogCommand, LogPosition, NodeId};
 use crate::wal::{AdmissionPermit, Wal};
 use spline_process::clock::Moment;
@@ -214,7 +213,7 @@ impl Group {
             return Err(self.no_room().into());
         };
         permit.hold(self.room_for(&command).await?);
-        let command = EntryCommand { command, permit: Some(permit), is_bundle: false };
+        let command = EntryCommand { command, permit: Some(permit), kind: EntryKind::Command };
         let (proposer, outcome) = proposer();
         let queued = self.member.rounds.send(Proposal { command, proposer, leader }).await;
         if queued.is_err() || !self.member.is_running() {
@@ -313,9 +312,8 @@ impl Group {
     pub fn replication(&self) -> Option<Replication> {
         let answered = self.member.log.answered()?;
         let raft = self.member.raft.borrow_watched();
-        let synced_by = |voter: &u64| {
-            raft.replication.as_ref().and_then(|all| *all.get(voter)?).map_or(0, |id| id.index)
-        };
+        let synced_by =
+            |voter: &u64| self.member.acks.matched(&raft, NodeId(*voter)).map_or(0, |id| id.index);
         let voters = raft.membership_config.membership().get_joint_config().iter().flatten();
         Some(Replication { answered, synced: voters.map(synced_by).min().unwrap_or(0) })
     }
@@ -360,9 +358,9 @@ impl Group {
         let others =
             raft.replication.iter().flatten().filter(|(node, _)| **node != self.member.node.0);
         others
-            .map(|(node, has)| Progress {
+            .map(|(node, _)| Progress {
                 node: NodeId(*node),
-                matched: has.map(|id| id.index),
+                matched: self.member.acks.matched(&raft, NodeId(*node)).map(|id| id.index),
                 heard: self.member.acks.since(NodeId(*node), raft.vote.leader_id),
             })
             .collect()

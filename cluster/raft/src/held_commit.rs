@@ -50,13 +50,18 @@ impl HeldCommit {
         let index = |position: Option<LogId>| position.map_or(0, |id| id.index);
         if is_first
             || append.entries.is_empty()
-            || self.urgent > self.passed
+            || self.is_urgent()
             || self.bytes >= BYTES
             || index(self.told) >= index(self.passed) + ENTRIES
         {
             (self.passed, self.bytes) = (self.told, 0);
         }
         self.passed
+    }
+
+    /// Whether the core waits for the commit of an [urgent](last_urgent) entry.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.urgent > self.passed
     }
 
     /// The sender of the last append.

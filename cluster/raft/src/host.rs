@@ -23,6 +23,7 @@ use tokio::runtime::Handle;
 
 use crate::blob_store::BlobStore;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
+use crate::direct;
 use crate::error::RaftError;
 use crate::follower_lease::Lease;
 use crate::group::Group;
@@ -86,6 +87,9 @@ pub struct RaftConfig {
     /// In a group of three, the follower that a commit does not need gets small entries in batches,
     /// at most this much later. Zero: at once.
     pub second_follower_wait: Duration,
+    /// The entries of a busy and healthy group of three pass by openraft's core, which hears of so
+    /// many at once. Zero: all go through the core.
+    pub direct_entries: u64,
 }
 
 impl RaftConfig {
@@ -105,6 +109,7 @@ impl RaftConfig {
             snapshot_bytes_per_second: 256 << 20,
             is_batching: false,
             second_follower_wait: Duration::ZERO,
+            direct_entries: 0,
         }
     }
 }
@@ -201,6 +206,10 @@ impl RaftHost {
                 checkpoint_log_bytes: config.checkpoint_log_bytes,
                 is_batching: config.is_batching,
                 deferrals,
+                direct: direct::Setting {
+                    entries: config.direct_entries,
+                    level: config.level.clone(),
+                },
                 request_quota: RequestQuota::new(share, wal.clone()),
                 wal,
                 level: config.level,
@@ -247,7 +256,7 @@ impl RaftHost {
                     return Err(RaftError::AlreadyStarted(id.0));
                 }
                 let (raft, parts) = host.start_raft(id, node, machine).await?;
-                Ok(host.enter(id, node, Arc::new(raft), parts))
+                Ok(host.enter(id, node, raft, parts))
             }
             .boxed(),
         );

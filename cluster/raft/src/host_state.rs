@@ -20,11 +20,15 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::checkpoints::{Purge, checkpoint};
+use crate::direct;
+use crate::direct::gate::Gate;
+use crate::direct::leader::LeaderParts;
+use crate::direct::log::DirectLog;
 use crate::error::RaftError;
 use crate::follower_lease::Promise;
 use crate::group::Group;
 use crate::host_health::{HostHealth, PeerHealth};
-use crate::hosted_replica::{HostParts, Member, Timing};
+use crate::hosted_replica::{HostParts, Member, ReplicaParts, Timing};
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::network::Factory;
@@ -33,12 +37,13 @@ use crate::network::append_stream::Batching;
 use crate::network::peers::Peers;
 use crate::network::second_follower::{Deferrals, Followers};
 use crate::network::snapshot::{Receivers, Throttle};
-use crate::openraft_instance::Replica;
+use crate::openraft_instance::{Instance, Replica};
 use crate::openraft_types::TypeConfig;
 use crate::proposal_quota::ProposalQuota;
+use crate::proposal_rounds;
 use crate::request_quota::RequestQuota;
 use crate::state_machine::StateMachine;
-use crate::state_machine::adapter::Adapter;
+use crate::state_machine::adapter::{Adapter, SharedAdapter};
 use crate::vocabulary::{GroupId, HostId, NodeId};
 use crate::wal::Wal;
 
@@ -58,6 +63,7 @@ pub(crate) struct HostState {
     pub(crate) is_batching: bool,
     /// `None` if both followers get each entry at once.
     pub(crate) deferrals: Option<Arc<Deferrals>>,
+    pub(crate) direct: direct::Setting,
     pub(crate) wal: Wal,
     pub(crate) level: ClusterLevel,
     pub(crate) peers: Arc<Peers>,
@@ -122,8 +128,7 @@ impl HostState {
 
 /// The parts of a running replica that are outside openraft.
 pub(crate) struct Parts {
-    log: LogStore,
-    acks: Arc<Acks>,
+    leader: LeaderParts,
     receivers: Arc<Receivers>,
     promise: Arc<Promise>,
     /// Closes when the state machine has ended.
@@ -137,7 +142,7 @@ impl HostState {
         id: GroupId,
         node: NodeId,
         machine: Box<dyn StateMachine>,
-    ) -> Result<(Raft<TypeConfig, Adapter>, Parts), RaftError> {
+    ) -> Result<(Raft<TypeConfig, SharedAdapter>, Parts), RaftError> {
         // It reads the group's last entry from the disk.
         let wal = self.wal.clone();
         let level = self.level.clone();
@@ -145,14 +150,17 @@ impl HostState {
             .await
             .map_err(std::io::Error::from)??;
 
+        let log = DirectLog::new(log, self.metrics.clone());
         let (alive, machine_gone) = oneshot::channel();
         let started = Arc::new(AtomicBool::new(false));
         let adapter =
             Adapter::new(id, machine, log.clone(), started.clone(), self.metrics.clone(), alive)?;
+        let (adapter, applier) = adapter.share();
         let acks = Arc::<Acks>::default();
         let receivers = Arc::<Receivers>::default();
-        let promise = Arc::new(Promise::new(self.timing.lease, log.vote()));
-        let followers = self.deferrals.clone().map(|host| Arc::new(Followers::new(id, host)));
+        let promise = Arc::new(Promise::new(self.timing.lease, log.store().vote()));
+        let followers =
+            self.deferrals.clone().map(|host| Arc::new(Followers::new(id, host, acks.clone())));
         let network = Factory {
             group: id,
             acks: acks.clone(),
@@ -161,10 +169,11 @@ impl HostState {
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
             batching: Batching { is_on: self.is_batching, followers: followers.clone() },
+            log: Some(log.clone()),
         };
         let raft = Raft::new(node.0, self.openraft.clone(), network, log.clone(), adapter).await;
         let raft = raft.map_err(|fatal| {
-            if log.is_damaged() {
+            if log.store().is_damaged() {
                 RaftError::Io(std::io::Error::new(
                     std::io::ErrorKind::InvalidData,
                     fatal.to_string(),
@@ -173,12 +182,27 @@ impl HostState {
                 RaftError::Stopped(fatal.to_string())
             }
         })?;
-        followers.inspect(|followers| followers.observe(raft.metrics()));
+        followers.iter().for_each(|followers| followers.observe(raft.metrics()));
         // openraft's core answers this after it has published what it recovered. The group's first
         // status must show the members.
         raft.is_initialized().await.map_err(|fatal| RaftError::Stopped(fatal.to_string()))?;
         started.store(true, Ordering::Release);
-        Ok((raft, Parts { log, acks, receivers, promise, machine: machine_gone }))
+
+        let leader = LeaderParts {
+            group: id,
+            node,
+            setting: self.direct.clone(),
+            heartbeat: self.timing.heartbeat,
+            read_lease: self.timing.read_lease(),
+            log,
+            applier,
+            raft: raft.metrics(),
+            acks,
+            peers: self.peers.clone(),
+            followers,
+            metrics: self.metrics.clone(),
+        };
+        Ok((raft, Parts { leader, receivers, promise, machine: machine_gone }))
     }
 
     /// Makes a running replica known to the peers and to the clock, and watches for its end.
@@ -186,11 +210,15 @@ impl HostState {
         &self,
         id: GroupId,
         node: NodeId,
-        replica: Arc<dyn Replica>,
+        raft: Raft<TypeConfig, SharedAdapter>,
         parts: Parts,
     ) -> Group {
-        let Parts { log, acks, receivers, promise, machine } = parts;
-        let core = replica.gone();
+        let Parts { leader, receivers, promise, machine } = parts;
+        let (log, acks) = (leader.log.clone(), leader.acks.clone());
+        let gate = Gate::new(raft.clone(), log.clone(), self.direct.clone());
+        let replica: Arc<dyn Replica> = Arc::new(Instance { raft, gate });
+        let (core, rounds) = (replica.gone(), proposal_rounds::start(replica.clone(), leader));
+
         let host = HostParts {
             timing: self.timing,
             is_batching: self.is_batching,
@@ -198,7 +226,8 @@ impl HostState {
             metrics: self.metrics.clone(),
             wake: self.wake.clone(),
         };
-        let member = Arc::new(Member::new(host, id, node, replica, log, acks, receivers, promise));
+        let parts = ReplicaParts { replica, rounds, log, acks, receivers, promise };
+        let member = Arc::new(Member::new(host, id, node, parts));
 
         tokio::spawn(watch(Arc::downgrade(&member), core, machine).boxed());
         self.members.write().insert(id, member.clone());

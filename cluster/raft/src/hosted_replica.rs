@@ -18,6 +18,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use tokio::sync::{Notify, mpsc};
 
+use crate::direct::log::DirectLog;
 use crate::follower_lease::{Lease, Promise};
 use crate::host_health::HostHealth;
 use crate::inbound_snapshot::Inbound;
@@ -27,9 +28,8 @@ use crate::network::acks::Acks;
 use crate::network::snapshot::Receivers;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{
-    LeaderId, MetricsReceiver, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
+    LeaderId, MetricsReceiver, Proposal, TransferRequest, TypeConfig, VoteRequest, VoteResponse,
 };
-use crate::proposal_rounds::{self, Proposal};
 use crate::vocabulary::{GroupId, NodeId};
 use spline_process::clock::Moment;
 
@@ -66,12 +66,23 @@ pub(crate) struct HostParts {
     pub(crate) wake: Arc<Notify>,
 }
 
+/// What a replica shares with openraft and with its own tasks.
+pub(crate) struct ReplicaParts {
+    pub(crate) replica: Arc<dyn Replica>,
+    pub(crate) rounds: mpsc::Sender<Proposal>,
+    pub(crate) log: DirectLog,
+    pub(crate) acks: Arc<Acks>,
+    pub(crate) receivers: Arc<Receivers>,
+    pub(crate) promise: Arc<Promise>,
+}
+
 pub(crate) struct Member {
     pub(crate) id: GroupId,
     pub(crate) node: NodeId,
     pub(crate) replica: Arc<dyn Replica>,
     pub(crate) rounds: mpsc::Sender<Proposal>,
     pub(crate) log: LogStore,
+    pub(crate) direct: DirectLog,
     pub(crate) acks: Arc<Acks>,
     pub(crate) raft: MetricsReceiver,
     pub(crate) timing: Timing,
@@ -105,28 +116,17 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "the parts that openraft shares are made before it starts"
-    )]
-    pub(crate) fn new(
-        host: HostParts,
-        id: GroupId,
-        node: NodeId,
-        replica: Arc<dyn Replica>,
-        log: LogStore,
-        acks: Arc<Acks>,
-        receivers: Arc<Receivers>,
-        promise: Arc<Promise>,
-    ) -> Member {
+    pub(crate) fn new(host: HostParts, id: GroupId, node: NodeId, parts: ReplicaParts) -> Member {
+        let ReplicaParts { replica, rounds, log, acks, receivers, promise } = parts;
         let HostParts { timing, is_batching, health, metrics, wake } = host;
         Member {
             id,
             node,
             raft: replica.metrics(),
-            rounds: proposal_rounds::start(replica.clone(), metrics.clone()),
+            rounds,
             replica,
-            log,
+            log: log.store().clone(),
+            direct: log,
             acks,
             timing,
             metrics,
@@ -292,7 +292,14 @@ impl Member {
             return Err(self.withheld());
         }
         request.leadership_transfer = forced;
+        let (candidate_has, before) = (request.last_log_id, self.log.last());
         let answer = self.replica.vote(request).await;
+        debug_assert!(
+            !answer.as_ref().is_ok_and(|answer| answer.vote_granted)
+                || candidate_has >= before.min(self.log.last()),
+            "core_knows_the_log: a vote for {candidate_has:?} ignores {before:?}"
+        );
+
         // Not reached if this task is dropped before the answer. That is right, because the core
         // may still grant the vote.
         self.promise.vote_ended(forced);
@@ -381,6 +388,7 @@ impl Member {
     /// under no lease, accepts no heartbeats, and is reported as stopped. Returns false if it was
     /// stopped on purpose.
     pub(crate) fn falls_silent(&self) -> bool {
+        self.direct.stop();
         !self.stopped.swap(true, Ordering::AcqRel)
     }
 
@@ -398,6 +406,7 @@ impl Member {
 
     pub(crate) async fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
+        self.direct.stop();
         self.replica.stop().await;
         // A repeated checkpoint is no task of openraft, and may still write its files.
         drop(self.checkpointing.lock().await);

@@ -137,8 +137,8 @@ fn try_transfer(
         return false;
     }
     let has_caught_up = |node: &&NodeId| {
-        let has = raft.replication.as_ref().and_then(|all| *all.get(&node.0)?);
-        has.is_some_and(|has| Some(has.index + CAUGHT_UP_ENTRIES) >= raft.last_log_index)
+        let (has, last) = (member.acks.matched(&raft, **node), member.log.last());
+        has.is_some_and(|has| Some(has.index + CAUGHT_UP_ENTRIES) >= last.map(|id| id.index))
     };
     let order = |node: &&NodeId| (peers[&node.host()].is_demoted, rank(member.id, **node, better));
     let Some(target) = better.iter().filter(has_caught_up).min_by_key(order).copied() else {

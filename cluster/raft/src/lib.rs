@@ -7,7 +7,8 @@
 //! Modules in the order in which a proposal passes them: `group` → `proposal_quota` →
 //! `proposal_rounds` (and `entry_bundle`) → `openraft_instance` → openraft → `log_store` → [`wal`]
 //! here, and `network` to the followers → openraft → `state_machine` → `group` again, with the
-//! answer. `openraft_instance` describes where openraft is entered and where it calls back.
+//! answer. `openraft_instance` describes where openraft is entered and where it calls back. In a
+//! busy and healthy group, `direct` takes the entries past openraft.
 //!
 //! `host` is the user's handle of `host_state`, which owns a `hosted_replica` for each group.
 //! `receiver` (limited by `request_quota`) and `heartbeats` bring them the messages of peers.
@@ -17,13 +18,15 @@
 //! logs short. `network::snapshot` sends whole states to `inbound_snapshot`. `sole_member` lets a
 //! group go on without its quorum. `blob_store` is where the log leaves large data, a `blob`, to
 //! the user. `codec` has the encodings, `openraft_types` and `async_runtime` openraft's parameters.
-//! `vocabulary` and `error` are the vocabulary.
+//! `vocabulary` and `error` are the vocabulary. `audit` tells the simulation what happens.
 
 mod async_runtime;
+mod audit;
 mod blob;
 mod blob_store;
 mod checkpoints;
 mod codec;
+mod direct;
 mod entry_bundle;
 mod error;
 mod follower_lease;

@@ -1,8 +1,8 @@
-//! One group's log in the shared WAL, behind openraft's storage traits.
+//! One group's log in the shared WAL.
 //!
-//! openraft calls this to append, truncate, purge and read entries and to save votes; the state
-//! machine's adapter calls `wait_durable`. Knows the WAL and the encoding of entries. Must never
-//! know what a command means.
+//! openraft appends, truncates, purges and reads entries and saves votes here, through
+//! `direct::log`; the state machine's adapter calls `wait_durable`. Knows the WAL and the encoding
+//! of entries. Must never know what a command means.
 //!
 //! `log_before_chunk`: openraft passes a committed entry to `apply` as soon as the entry is
 //! *submitted* here. With `wait_durable` the adapter holds it back until this replica's own log has
@@ -11,7 +11,6 @@
 
 use spline_types::lock::Mutex;
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,16 +18,15 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt, stream};
-use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
+use openraft::EntryPayload;
 use spline_types::{ClusterLevel, Level};
 use tokio::sync::Notify;
 
-use crate::codec;
-use crate::openraft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::proposal_quota::{EntryCommand, Permit};
+use crate::openraft_types::{Entry, LogId, Vote};
+use crate::proposal_quota::{EntryCommand, EntryKind, Permit};
 use crate::vocabulary::{GroupId, Hold, LogPosition};
-use crate::wal::{GroupLog, Wal, WalDone, WalEntry};
+use crate::wal::{AdmissionPermit, GroupLog, Wal, WalDone, WalEntry};
+use crate::{audit, codec};
 use spline_process::clock::Moment;
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.
@@ -73,6 +71,8 @@ struct State {
     next_batch: u64,
     /// Holds of entries that were applied early, each with the batch that it waits for.
     holds: Vec<(u64, Hold)>,
+    /// Callers of [`LogStore::when_synced`], each with the batch that it waits for.
+    waiters: Vec<(u64, WalDone)>,
     failed: bool,
     /// An entry was read back, and is not what was written.
     is_damaged: bool,
@@ -80,6 +80,8 @@ struct State {
     appended: u64,
     marks: VecDeque<(u64, u64)>,
     checkpointed: u64,
+    /// The last entry that a checkpoint of this run covers, or the one found at the start.
+    checkpoint: Option<u64>,
     /// The last entry whose commands the state machine has applied since the start.
     applied: Option<LogPosition>,
     /// The last large entry, and when it was appended or found at the start.
@@ -108,7 +110,13 @@ impl Tail {
                 .extract_if(.., |(sequence, _)| *sequence >= batch)
                 .for_each(std::mem::forget),
         }
+        let waiters =
+            Vec::from_iter(state.waiters.extract_if(.., |(awaited, _)| *awaited <= batch));
+        let health = |failed| if failed { Err(log_failed()) } else { Ok(()) };
+        let failed = state.failed;
         drop(state);
+
+        waiters.into_iter().for_each(|(_, done)| done.tell(health(failed)));
         self.durable.notify_waiters();
     }
 }
@@ -134,13 +142,27 @@ impl LogStore {
             {
                 let state = self.state();
                 if state.failed {
-                    return Err(io::Error::other("write-ahead log failed"));
+                    return Err(log_failed());
                 }
                 if state.unsynced.front().is_none_or(|(first, _)| *first > index) {
                     return Ok(());
                 }
             }
             notified.await;
+        }
+    }
+
+    /// As [`LogStore::wait_durable`], with a callback.
+    pub(crate) fn when_synced(
+        &self,
+        index: u64,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
+        let mut state = self.state();
+        match state.unsynced.iter().rfind(|(first, _)| *first <= index).copied() {
+            _ if state.failed => done(Err(log_failed())),
+            Some((_, batch)) => state.waiters.push((batch, WalDone::call(done))),
+            None => done(Ok(())),
         }
     }
 
@@ -182,6 +204,21 @@ impl LogStore {
         self.level.get()
     }
 
+    /// See [`Wal::admit`].
+    pub(crate) fn admit(&self, bytes: u64) -> Option<AdmissionPermit> {
+        self.wal.admit(bytes)
+    }
+
+    /// See [`Wal::spare`].
+    pub(crate) fn has_spare_room(&self) -> bool {
+        self.wal.spare()
+    }
+
+    /// The last purged entry.
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.state().purged
+    }
+
     /// The last saved vote.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state().vote
@@ -220,6 +257,7 @@ impl LogStore {
     /// Notes that the commands up to this entry are applied. Called before they are answered.
     pub(crate) fn note_applied(&self, entry: LogPosition) {
         self.state().applied = Some(entry);
+        audit::applied(self.group, || self.answered());
     }
 
     /// The last entry given to [`note_applied`](Self::note_applied).
@@ -232,6 +270,12 @@ impl LogStore {
         let mut state = self.state();
         let at = state.marks.iter().rev().find(|(mark, _)| *mark <= index).map(|(_, bytes)| *bytes);
         state.checkpointed = state.checkpointed.max(at.unwrap_or(0));
+        state.checkpoint = state.checkpoint.max(Some(index));
+    }
+
+    /// The last index given to [`checkpointed`](Self::checkpointed).
+    pub(crate) fn checkpoint(&self) -> Option<u64> {
+        self.state().checkpoint
     }
 
     /// Bytes of the entries after `index`, as exact as the marks; `None` if some of them are
@@ -269,7 +313,7 @@ impl LogStore {
 
     /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the
     /// runtime's threads.
-    async fn read(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<Entry>> {
+    pub(crate) async fn read(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<Entry>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -287,10 +331,33 @@ impl LogStore {
                     })?
             }
         };
-        found.into_iter().map(|e| Ok(codec::decode_entry(e.index, &e.header, e.command)?)).collect()
+        decode(found)
     }
 
-    fn bounds(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
+    /// Reads the first entries of `range`, if they are in memory.
+    pub(crate) fn read_cached(&self, range: Range<u64>) -> Option<Vec<Entry>> {
+        decode(self.wal.read_cached(self.group, range, READ_BYTES_MAX)?).ok()
+    }
+
+    /// Reads in steps, so that a long log is never in memory as a whole.
+    pub(crate) fn stream(
+        &self,
+        range: Range<u64>,
+    ) -> impl Stream<Item = io::Result<Entry>> + Send + Unpin + use<> {
+        let steps = stream::try_unfold((self.clone(), range.start), move |(log, start)| {
+            let end = range.end;
+            async move {
+                let entries = log.read(start..end, READ_BYTES_MAX).await?;
+                let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
+                let next = last.log_id.index + 1;
+                Ok(Some((stream::iter(entries.into_iter().map(Ok)), (log, next))))
+            }
+        });
+        Box::pin(steps.try_flatten())
+    }
+
+    /// The part of `range` that is not beyond the log.
+    pub(crate) fn bounds(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(start) => start.saturating_add(1),
@@ -303,6 +370,110 @@ impl LogStore {
         };
         let next = self.state().last.map_or(0, |last| last.index + 1);
         start..end.min(next)
+    }
+
+    /// Returns when the vote is on disk.
+    pub(crate) async fn save_vote(&self, vote: &Vote) -> io::Result<()> {
+        debug_assert!(
+            self.vote().is_none_or(|saved| saved.leader_id <= vote.leader_id),
+            "{vote:?} is saved after {:?}",
+            self.vote()
+        );
+
+        done(|done| self.wal.save_vote(self.group, codec::encode_vote(vote, self.level()), done))
+            .await?;
+        self.state().vote = Some(*vote);
+        Ok(())
+    }
+
+    /// Queues entries that continue the log. `done` gets the outcome of their sync.
+    pub(crate) fn write(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
+        let mut last = None;
+        let mut bytes = 0;
+        let mut large = None;
+        let mut permits = None;
+        let level = self.level();
+        let entries: Vec<WalEntry> = entries
+            .into_iter()
+            .map(|mut entry| {
+                audit::logged(self.group, &entry);
+                last = Some(entry.log_id);
+                if let EntryPayload::Normal(entry_command) = &mut entry.payload {
+                    Permit::join(&mut permits, entry_command.permit.take());
+                    if is_large(entry_command) {
+                        large = Some((entry.log_id.index, Moment::now()));
+                    }
+                }
+                if let EntryPayload::Membership(members) = &entry.payload {
+                    let voters = members.get_joint_config();
+                    tracing::debug!(group = %self.group, ?voters, "members are appended");
+                }
+                let (index, header, command) = codec::encode_entry(entry, level);
+                bytes += (header.len() + command.bytes()) as u64;
+
+                WalEntry { index, header, command }
+            })
+            .collect();
+        let (Some(first), Some(last)) = (entries.first().map(|entry| entry.index), last) else {
+            return done(Ok(()));
+        };
+        let batch = {
+            let mut state = self.state();
+            state.large = large.or(state.large);
+            state.appended(first, last, bytes)
+        };
+        let tail = Arc::clone(&self.tail);
+        let done = WalDone::call(move |outcome| {
+            drop(permits);
+            tail.synced(batch, last, &outcome);
+            done(outcome);
+        });
+        self.wal.append(self.group, entries, done);
+    }
+
+    /// Removes the entries after `last`, and returns when that is on disk.
+    pub(crate) async fn truncate_after(&self, last: Option<LogId>) -> io::Result<()> {
+        let index = last.map(|id| id.index);
+        {
+            let mut state = self.state();
+            let next = index.map_or(0, |index| index + 1);
+            debug_assert!(
+                state.applied.is_none_or(|applied| applied.index < next),
+                "the log is cut at {next}, but {:?} is applied",
+                state.applied
+            );
+
+            while state.unsynced.back().is_some_and(|(first, _)| *first >= next) {
+                state.unsynced.pop_back();
+            }
+            while state.marks.back().is_some_and(|(mark, _)| *mark >= next) {
+                state.marks.pop_back();
+            }
+            state.last = last;
+            state.durable = state.durable.min(last);
+        }
+
+        // A snapshot may be installed next. If a crash kept it beside the old entries, openraft
+        // would refuse to start.
+        done(|done| self.wal.truncate_after(self.group, index, done)).await
+    }
+
+    /// Removes the entries up to `id`, which may be beyond the log.
+    pub(crate) fn purge(&self, id: LogId) {
+        {
+            let mut state = self.state();
+            state.purged = state.purged.max(Some(id));
+            state.last = state.last.max(Some(id));
+            state.durable = state.durable.max(Some(id));
+            while state.marks.front().is_some_and(|(mark, _)| *mark <= id.index) {
+                state.marks.pop_front();
+            }
+        }
+        self.wal.purge(self.group, id.index, codec::encode_position(&id, self.level()));
     }
 }
 
@@ -333,7 +504,7 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
 
 /// Whether its data may lie outside of the log. A bundle may be as long, but never does.
 pub(crate) fn is_large(entry_command: &EntryCommand) -> bool {
-    !entry_command.is_bundle && entry_command.command.payload.len() >= LARGE_BYTES
+    entry_command.kind == EntryKind::Command && entry_command.command.payload.len() >= LARGE_BYTES
 }
 
 pub(crate) async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
@@ -342,155 +513,12 @@ pub(crate) async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
     outcome.await.map_err(|_| io::Error::other("write-ahead log is closed"))?
 }
 
-impl RaftLogReader<TypeConfig> for LogStore {
-    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: R,
-    ) -> io::Result<Vec<Entry>> {
-        self.read(self.bounds(&range), u64::MAX).await
-    }
-
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start..end, READ_BYTES_MAX).await
-    }
-
-    /// openraft reads committed entries through this to apply them. It reads in steps, so that a
-    /// long log is never in memory as a whole.
-    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: R,
-    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
-        let range = self.bounds(&range);
-        let steps = stream::try_unfold((self.clone(), range.start), move |(log, start)| {
-            let end = range.end;
-            async move {
-                let entries = log.read(start..end, READ_BYTES_MAX).await?;
-                let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
-                let next = last.log_id.index + 1;
-                Ok(Some((stream::iter(entries.into_iter().map(Ok)), (log, next))))
-            }
-        });
-        Box::pin(steps.try_flatten())
-    }
-
-    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.vote())
-    }
+fn log_failed() -> io::Error {
+    io::Error::other("write-ahead log failed")
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore {
-    type LogReader = LogStore;
-
-    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let state = self.state();
-        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
-    }
-
-    async fn get_log_reader(&mut self) -> LogStore {
-        self.clone()
-    }
-
-    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        debug_assert!(
-            self.vote().is_none_or(|saved| saved.leader_id <= vote.leader_id),
-            "{vote:?} is saved after {:?}",
-            self.vote()
-        );
-
-        done(|done| self.wal.save_vote(self.group, codec::encode_vote(vote, self.level()), done))
-            .await?;
-        self.state().vote = Some(*vote);
-        Ok(())
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
-    where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        let mut last = None;
-        let mut bytes = 0;
-        let mut large = None;
-        let mut permits = None;
-        let level = self.level();
-        let entries: Vec<WalEntry> = entries
-            .into_iter()
-            .map(|mut entry| {
-                last = Some(entry.log_id);
-                if let EntryPayload::Normal(entry_command) = &mut entry.payload {
-                    Permit::join(&mut permits, entry_command.permit.take());
-                    if is_large(entry_command) {
-                        large = Some((entry.log_id.index, Moment::now()));
-                    }
-                }
-                if let EntryPayload::Membership(members) = &entry.payload {
-                    let voters = members.get_joint_config();
-                    tracing::debug!(group = %self.group, ?voters, "members are appended");
-                }
-                let (index, header, command) = codec::encode_entry(entry, level);
-                bytes += (header.len() + command.bytes()) as u64;
-
-                WalEntry { index, header, command }
-            })
-            .collect();
-        let (Some(first), Some(last)) = (entries.first().map(|entry| entry.index), last) else {
-            callback.io_completed(Ok(()));
-            return Ok(());
-        };
-        let batch = {
-            let mut state = self.state();
-            state.large = large.or(state.large);
-            state.appended(first, last, bytes)
-        };
-        let tail = Arc::clone(&self.tail);
-        let done = WalDone::call(move |outcome| {
-            drop(permits);
-            tail.synced(batch, last, &outcome);
-            callback.io_completed(outcome);
-        });
-        self.wal.append(self.group, entries, done);
-        Ok(())
-    }
-
-    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        let index = last.map(|id| id.index);
-        {
-            let mut state = self.state();
-            let next = index.map_or(0, |index| index + 1);
-            debug_assert!(
-                state.applied.is_none_or(|applied| applied.index < next),
-                "the log is cut at {next}, but {:?} is applied",
-                state.applied
-            );
-
-            while state.unsynced.back().is_some_and(|(first, _)| *first >= next) {
-                state.unsynced.pop_back();
-            }
-            while state.marks.back().is_some_and(|(mark, _)| *mark >= next) {
-                state.marks.pop_back();
-            }
-            state.last = last;
-            state.durable = state.durable.min(last);
-        }
-
-        // A snapshot may be installed next. If a crash kept it beside the old entries, openraft
-        // would refuse to start.
-        done(|done| self.wal.truncate_after(self.group, index, done)).await
-    }
-
-    async fn purge(&mut self, id: LogId) -> io::Result<()> {
-        {
-            let mut state = self.state();
-            state.purged = state.purged.max(Some(id));
-            state.last = state.last.max(Some(id));
-            state.durable = state.durable.max(Some(id));
-            while state.marks.front().is_some_and(|(mark, _)| *mark <= id.index) {
-                state.marks.pop_front();
-            }
-        }
-        self.wal.purge(self.group, id.index, codec::encode_position(&id, self.level()));
-        Ok(())
-    }
+fn decode(found: Vec<WalEntry>) -> io::Result<Vec<Entry>> {
+    found.into_iter().map(|e| Ok(codec::decode_entry(e.index, &e.header, e.command)?)).collect()
 }
 
 impl State {
@@ -534,8 +562,7 @@ mod tests {
         let config =
             WalConfig { segment_bytes: 4 << 20, spare_segments: 1, ..WalConfig::default() };
         let (wal, _) = Wal::open(dir.path(), config, &mut Default::default()).expect("opens");
-        let mut log =
-            LogStore::open(wal.clone(), GroupId(1), ClusterLevel::default()).expect("opens");
+        let log = LogStore::open(wal.clone(), GroupId(1), ClusterLevel::default()).expect("opens");
 
         // The thread that writes the log stands still in this callback.
         let (entered, has_entered) = tokio::sync::oneshot::channel();

@@ -1,6 +1,7 @@
 //! The crate's counters and histograms, registered once per host.
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
@@ -36,6 +37,15 @@ declare_metrics! {
             => "appends_deferred", "Batches for which a second follower had to wait";
         pub(crate) overdue_commits: Counter
             => "overdue_commits", "Batches sent early because a commit took too long without them";
+        pub(crate) appends_direct: Counter
+            => "appends_direct", "Append messages that went to the log without openraft's core";
+        pub(crate) entries_filled: Counter
+            => "entries_filled", "Entries that a leader wrote to log ids that it had reserved";
+        pub(crate) entries_left_blank: Counter
+            => "entries_left_blank", "Reserved log ids that were not used";
+        pub(crate) direct_obstacles: Family<[(&'static str, &'static str); 1], Counter>
+            => "direct_obstacles",
+            "Times that a leader had to leave its entries to openraft's core, by the obstacle";
         pub(crate) entries_sent: Counter => "entries_sent", "Log entries sent to followers";
         pub(crate) elections: Counter
             => "elections", "Elections this host asked for, pre-votes included";

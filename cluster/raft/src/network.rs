@@ -35,6 +35,7 @@ use openraft::network::{
 use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderResponse};
 
 use crate::codec::message::{Reply, Request, To};
+use crate::direct::log::DirectLog;
 use crate::follower_lease::Promise;
 use crate::openraft_types::{
     AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
@@ -65,6 +66,8 @@ pub(crate) struct Factory {
     pub(crate) peers: Arc<Peers>,
     pub(crate) throttle: Arc<snapshot::Throttle>,
     pub(crate) batching: Batching,
+    /// `None` only in tests without a log.
+    pub(crate) log: Option<DirectLog>,
 }
 
 /// One group's client of one peer.
@@ -77,6 +80,7 @@ pub(crate) struct Client {
     peers: Arc<Peers>,
     throttle: Arc<snapshot::Throttle>,
     batching: Batching,
+    log: Option<DirectLog>,
     /// Whether openraft sends only heartbeats here. Other empty appends probe the peer's log.
     is_for_heartbeats: bool,
 }
@@ -94,6 +98,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
             batching: self.batching.clone(),
+            log: self.log.clone(),
             is_for_heartbeats: false,
         }
     }
@@ -211,6 +216,7 @@ impl NetTransferLeader<TypeConfig> for Client {
         // regained leadership since it was asked.
         self.acks.begin_leader_transfer(request.from_leader().leader_id.term);
         // The new leader needs the whole log, and guests wait meanwhile.
+        self.log.iter().for_each(DirectLog::close);
         self.batching.followers.iter().for_each(|followers| followers.release());
         match self.call(Request::Transfer(request), option.hard_ttl()).await? {
             Reply::TransferTaken => Ok(Ok(())),
@@ -284,6 +290,7 @@ mod tests {
             peers: Arc::new(Peers::new(Identity::default(), Role::Chunkserver, metrics)),
             throttle: Arc::new(snapshot::Throttle::new(0)),
             batching: Batching::default(),
+            log: None,
         }
     }
 

@@ -2,7 +2,7 @@
 //! instance. All later calls enter openraft here.
 //!
 //! Called by `hosted_replica`, `group`, `proposal_rounds`, `receiver`, `ticker`. openraft
-//! calls back into this crate at four places: [`log_store`](crate::log_store) to write and read the
+//! calls back into this crate at four places: [`direct::log`](crate::direct::log) to write and read the
 //! log, [`network`](crate::network) to reach the peers,
 //! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
 //! [`Proposer`] with the outcome of a proposal.
@@ -19,6 +19,7 @@ use openraft::impls::EmptyNode;
 use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
+use crate::direct::gate::Gate;
 use crate::error::RaftError;
 use crate::openraft_types::{
     AppendRequest, LeaderId, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest,
@@ -26,12 +27,13 @@ use crate::openraft_types::{
 };
 use crate::proposal_quota::EntryCommand;
 use crate::state_machine::SnapshotSink;
-use crate::state_machine::adapter::{Adapter, SnapshotData};
+use crate::state_machine::adapter::{SharedAdapter, SnapshotData};
 
 /// What the rest of the crate needs from a running replica. Errors given as strings are for the log
 /// of the peer that asked.
 pub(crate) trait Replica: Send + Sync {
     fn metrics(&self) -> MetricsReceiver;
+    fn gate(&self) -> &Gate;
     fn append(
         &self,
         request: AppendRequest,
@@ -45,7 +47,7 @@ pub(crate) trait Replica: Send + Sync {
     fn propose(
         &self,
         command: EntryCommand,
-        proposer: Proposer<Proposed>,
+        proposer: Option<Proposer<Proposed>>,
         leader: Option<LeaderId>,
     ) -> BoxFuture<'_, Result<(), ()>>;
     /// Makes one round to a quorum, then waits until everything committed before is applied. `Err`:
@@ -81,29 +83,54 @@ fn stopped(fatal: Fatal<TypeConfig>) -> RaftError {
     RaftError::Stopped(fatal.to_string())
 }
 
-impl Replica for Raft<TypeConfig, Adapter> {
+/// openraft, and the gate that each request passes which depends on a follower's log.
+pub(crate) struct Instance {
+    pub(crate) raft: Raft<TypeConfig, SharedAdapter>,
+    pub(crate) gate: Gate,
+}
+
+impl Replica for Instance {
     fn metrics(&self) -> MetricsReceiver {
-        Raft::metrics(self)
+        self.raft.metrics()
+    }
+
+    fn gate(&self) -> &Gate {
+        &self.gate
     }
 
     fn append(
         &self,
         request: AppendRequest,
     ) -> BoxFuture<'_, Result<AppendEntriesResponse<TypeConfig>, String>> {
-        Box::pin(async move { self.append_entries(request).await.map_err(|e| e.to_string()) })
+        Box::pin(async move {
+            let (pass, leader) = (self.gate.enter_append(request.vote), request.vote.leader_id);
+            let answer = self.raft.append_entries(request).await.map_err(|e| e.to_string())?;
+            if matches!(answer, AppendEntriesResponse::Success) {
+                pass.accepted(leader);
+            }
+            Ok(answer)
+        })
     }
 
     fn vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>> {
-        Box::pin(async move { Raft::vote(self, request).await.map_err(|e| e.to_string()) })
+        Box::pin(async move {
+            let _pass = self.gate.interrupt();
+            self.raft.vote(request).await.map_err(|e| e.to_string())
+        })
     }
 
     fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>> {
-        Box::pin(async move { Raft::pre_vote(self, request).await.map_err(|e| e.to_string()) })
+        Box::pin(async move {
+            let _pass = self.gate.interrupt();
+            self.raft.pre_vote(request).await.map_err(|e| e.to_string())
+        })
     }
 
     fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let taken = self.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;
+            let _pass = self.gate.interrupt();
+            let taken =
+                self.raft.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;
             taken.map_err(|e| e.to_string())
         })
     }
@@ -111,23 +138,26 @@ impl Replica for Raft<TypeConfig, Adapter> {
     fn propose(
         &self,
         command: EntryCommand,
-        proposer: Proposer<Proposed>,
+        proposer: Option<Proposer<Proposed>>,
         leader: Option<LeaderId>,
     ) -> BoxFuture<'_, Result<(), ()>> {
         Box::pin(async move {
-            let queued = match leader {
-                None => self.client_write_ff(command, Some(proposer)).await,
-                Some(leader) => self.write(command).responder(proposer).with_leader(leader).await,
-            };
-            queued.map_err(drop)
+            let mut write = self.raft.write(command);
+            if let Some(proposer) = proposer {
+                write = write.responder(proposer);
+            }
+            if let Some(leader) = leader {
+                write = write.with_leader(leader);
+            }
+            write.await.map_err(drop)
         })
     }
 
     fn read_round(&self, limit: Duration) -> BoxFuture<'_, Result<(), ()>> {
         Box::pin(async move {
             let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
-            let ready = self.get_read_linearizer(fresh).await.map_err(drop)?;
-            let applied = ready.try_await_ready(self, Some(limit)).await.map_err(drop)?;
+            let ready = self.raft.get_read_linearizer(fresh).await.map_err(drop)?;
+            let applied = ready.try_await_ready(&self.raft, Some(limit)).await.map_err(drop)?;
             applied.map(drop).map_err(drop)
         })
     }
@@ -137,7 +167,8 @@ impl Replica for Raft<TypeConfig, Adapter> {
         members: BTreeMap<u64, EmptyNode>,
     ) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            match Raft::initialize(self, members).await {
+            let _pass = self.gate.interrupt();
+            match self.raft.initialize(members).await {
                 // Another member was bootstrapped first and has already asked for a vote or sent
                 // its log.
                 Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -148,7 +179,7 @@ impl Replica for Raft<TypeConfig, Adapter> {
 
     fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            let added = Raft::add_learner(self, node, EmptyNode::new(), true).await;
+            let added = self.raft.add_learner(node, EmptyNode::new(), true).await;
             let added = added.map_err(|e| RaftError::Refused(e.to_string()))?.log_id;
             // openraft only counts entries. If the log is short, it is content with a learner that
             // has not even its snapshot.
@@ -156,8 +187,11 @@ impl Replica for Raft<TypeConfig, Adapter> {
                 let has = raft.replication.as_ref().and_then(|peers| peers.get(&node));
                 has.is_none_or(|has| *has >= Some(added))
             };
-            let filled =
-                self.wait(None).metrics(is_filled, "the learner has the entry that added it").await;
+            let filled = self
+                .raft
+                .wait(None)
+                .metrics(is_filled, "the learner has the entry that added it")
+                .await;
             filled.map(drop).map_err(|e| RaftError::Stopped(e.to_string()))
         })
     }
@@ -167,33 +201,36 @@ impl Replica for Raft<TypeConfig, Adapter> {
         change: ChangeMembers<u64, EmptyNode>,
     ) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            let changed = self.change_membership(change, false).await;
+            let changed = self.raft.change_membership(change, false).await;
             changed.map(drop).map_err(|e| RaftError::Refused(e.to_string()))
         })
     }
 
     fn elect(&self, pre_vote: bool) -> BoxFuture<'_, ()> {
-        // A stopped replica does not campaign, so the error does not matter.
-        Box::pin(async move { drop(self.trigger().elect(pre_vote).await) })
+        Box::pin(async move {
+            let _pass = self.gate.interrupt();
+            // A stopped replica does not campaign, so the error does not matter.
+            drop(self.raft.trigger().elect(pre_vote).await);
+        })
     }
 
     fn heartbeat(&self) -> BoxFuture<'_, ()> {
         // A stopped replica sends no heartbeats, so the error does not matter.
-        Box::pin(async move { drop(self.trigger().heartbeat().await) })
+        Box::pin(async move { drop(self.raft.trigger().heartbeat().await) })
     }
 
     fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move { self.trigger().transfer_leader(to).await.map_err(stopped) })
+        Box::pin(async move { self.raft.trigger().transfer_leader(to).await.map_err(stopped) })
     }
 
     fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move { self.trigger().snapshot().await.map_err(stopped) })
+        Box::pin(async move { self.raft.trigger().snapshot().await.map_err(stopped) })
     }
 
     fn repeat_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let builder =
-                self.with_state_machine(|machine| Box::pin(machine.get_snapshot_builder()));
+                self.raft.with_state_machine(|machine| Box::pin(machine.get_snapshot_builder()));
             let built = builder.await.map_err(stopped)?.build_snapshot().await;
             let Err(error) = built else { return Ok(()) };
 
@@ -204,15 +241,12 @@ impl Replica for Raft<TypeConfig, Adapter> {
     }
 
     fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move { self.trigger().purge_log(index).await.map_err(stopped) })
+        Box::pin(async move { self.raft.trigger().purge_log(index).await.map_err(stopped) })
     }
 
     fn sink(&self) -> BoxFuture<'_, Result<io::Result<Box<dyn SnapshotSink>>, String>> {
         Box::pin(async move {
-            let asked = self.with_state_machine(|machine| {
-                let sink = machine.sink();
-                Box::pin(async move { sink })
-            });
+            let asked = self.raft.with_state_machine(|machine| Box::pin(machine.sink()));
             asked.await.map_err(|e| e.to_string())
         })
     }
@@ -224,22 +258,26 @@ impl Replica for Raft<TypeConfig, Adapter> {
         sink: Box<dyn SnapshotSink>,
     ) -> BoxFuture<'_, Result<Vote, String>> {
         Box::pin(async move {
+            let _pass = self.gate.interrupt();
+            // A snapshot has a queue of its own, and must not overtake the catch-up.
+            self.raft.is_initialized().await.map_err(|e| e.to_string())?;
+
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Sink(sink) };
             let installed =
-                self.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
+                self.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())?;
             Ok(installed.vote)
         })
     }
 
     fn stop(&self) -> BoxFuture<'_, ()> {
         // If the task panicked, the panic has been reported already.
-        Box::pin(async move { drop(self.shutdown().await) })
+        Box::pin(async move { drop(self.raft.shutdown().await) })
     }
 
     fn gone(&self) -> BoxFuture<'static, ()> {
         // The core owns the sender, so the channel closes when the core ends. Unlike other channels
         // this one does not change with every entry.
-        let mut changes = self.server_metrics();
+        let mut changes = self.raft.server_metrics();
         Box::pin(async move { while changes.changed().await.is_ok() {} })
     }
 }

@@ -55,6 +55,14 @@ pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
 pub(crate) type MetricsReceiver =
     alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
+/// A command, and the sender for its outcome.
+pub(crate) struct Proposal {
+    pub(crate) command: EntryCommand,
+    pub(crate) proposer: Proposer<Proposed>,
+    /// The only leadership that may log it.
+    pub(crate) leader: Option<LeaderId>,
+}
+
 /// Hands the outcome of an entry to the callers that proposed its commands. openraft calls it once
 /// the entry is applied or refused: a proposal leaves openraft here. A caller that is gone needs no
 /// answer.

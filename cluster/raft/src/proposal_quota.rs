@@ -101,8 +101,18 @@ pub(crate) struct EntryCommand {
     pub(crate) command: LogCommand,
     /// `None` if the entry came from a peer or was read from the log.
     pub(crate) permit: Option<Permit>,
-    /// The command is a [`entry_bundle`](crate::entry_bundle) of several.
-    pub(crate) is_bundle: bool,
+    pub(crate) kind: EntryKind,
+}
+
+/// What an entry's command is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    #[default]
+    Command,
+    /// An [`entry_bundle`](crate::entry_bundle) of several.
+    Bundle,
+    /// It only reserves its log id, and is never logged or sent. See [`direct`](crate::direct).
+    Placeholder,
 }
 
 impl EntryCommand {
@@ -114,13 +124,13 @@ impl EntryCommand {
 impl Clone for EntryCommand {
     /// The copy has no permit, because a permit is held only once.
     fn clone(&self) -> EntryCommand {
-        EntryCommand { command: self.command.clone(), permit: None, is_bundle: self.is_bundle }
+        EntryCommand { command: self.command.clone(), permit: None, kind: self.kind }
     }
 }
 
 impl From<LogCommand> for EntryCommand {
     fn from(command: LogCommand) -> EntryCommand {
-        EntryCommand { command, permit: None, is_bundle: false }
+        EntryCommand { command, permit: None, kind: EntryKind::Command }
     }
 }
 

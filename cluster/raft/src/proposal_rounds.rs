@@ -1,6 +1,6 @@
 //! Gathers proposals into rounds: those that arrive in one turn of the event loop.
 //!
-//! `group` sends every proposal through here, on its way to `openraft_instance`. The small
+//! `group` sends every proposal through here, on its way to `direct` or to openraft. The small
 //! proposals of a round share one log record, one message to each peer, one commit and one set of
 //! wake-ups. No proposal waits for others: rounds grow by themselves when the thread is busy, and
 //! the log shares its syncs anyway. Must not know what a proposal means.
@@ -13,46 +13,36 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
+use crate::direct::leader::{DirectLeader, LeaderParts};
 use crate::entry_bundle;
-use crate::metrics::Metrics;
 use crate::openraft_instance::Replica;
-use crate::openraft_types::{LeaderId, Proposed, Proposer};
-use crate::proposal_quota::{EntryCommand, Permit};
+use crate::openraft_types::Proposal;
+use crate::proposal_quota::{EntryCommand, EntryKind, Permit};
 
 /// Proposals of one group that can wait for a round; further callers wait until there is room. A
 /// copyset accepts as many requests.
 const QUEUE: usize = 2048;
 
-/// A command, and the sender for its outcome.
-pub(crate) struct Proposal {
-    pub(crate) command: EntryCommand,
-    pub(crate) proposer: Proposer<Proposed>,
-    /// The only leadership that may log it.
-    pub(crate) leader: Option<LeaderId>,
-}
-
 /// Starts the task that gathers proposals for `replica`. It ends when the returned sender is
 /// dropped.
-pub(crate) fn start(replica: Arc<dyn Replica>, metrics: Arc<Metrics>) -> mpsc::Sender<Proposal> {
+pub(crate) fn start(replica: Arc<dyn Replica>, parts: LeaderParts) -> mpsc::Sender<Proposal> {
     let (queue, proposals) = mpsc::channel(QUEUE);
-    tokio::spawn(run(replica, metrics, proposals).boxed());
+    tokio::spawn(run(replica, parts, proposals).boxed());
     queue
 }
 
-async fn run(
-    replica: Arc<dyn Replica>,
-    metrics: Arc<Metrics>,
-    mut queue: mpsc::Receiver<Proposal>,
-) {
+async fn run(replica: Arc<dyn Replica>, parts: LeaderParts, mut queue: mpsc::Receiver<Proposal>) {
+    let metrics = Arc::clone(&parts.metrics);
+    let mut direct = DirectLeader::new(parts, Arc::clone(&replica));
     let mut round = Vec::new();
-    while gather(&mut round, &mut queue).await {
+    while direct.serve_during(gather(&mut round, &mut queue)).await {
         metrics.round_proposals.observe(round.len() as f64);
         let mut proposals = round.drain(..).peekable();
         while let Some(first) = proposals.next() {
-            let proposal = bundled(first, &mut proposals);
+            let Some(left) = direct.propose(bundled(first, &mut proposals)).await else { continue };
             // The proposal enters openraft here. A replica that has stopped drops the proposer, and
             // the callers see that.
-            let _ = replica.propose(proposal.command, proposal.proposer, proposal.leader).await;
+            let _ = replica.propose(left.command, Some(left.proposer), left.leader).await;
         }
     }
 }
@@ -78,7 +68,11 @@ fn bundled(first: Proposal, rest: &mut Peekable<impl Iterator<Item = Proposal>>)
         proposer.join(next.proposer);
     }
     Proposal {
-        command: EntryCommand { command: entry_bundle::tie(&commands), permit, is_bundle: true },
+        command: EntryCommand {
+            command: entry_bundle::tie(&commands),
+            permit,
+            kind: EntryKind::Bundle,
+        },
         proposer,
         leader: None,
     }
@@ -148,7 +142,7 @@ mod tests {
         let mut entries = Vec::new();
         while let Some(first) = round.next() {
             let Proposal { command, proposer, .. } = bundled(first, &mut round);
-            let commands = if command.is_bundle {
+            let commands = if command.kind == EntryKind::Bundle {
                 entry_bundle::untie(&command.command).expect("a bundle")
             } else {
                 vec![command.command]

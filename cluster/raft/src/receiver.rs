@@ -3,9 +3,10 @@
 //!
 //! `host` calls this from the task that reads the connection, which must not block. A request goes
 //! to the group at once, so that appends keep their order, and a task of its own waits for the
-//! outcome.
+//! outcome. An append that passes by the core needs no task: the log's callback answers it.
 
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -17,12 +18,12 @@ use spline_wire::{Frame, FrameSender};
 use crate::codec::message::{NEEDED, Reply, Request, TURN_ITEM};
 use crate::hosted_replica::Member;
 use crate::inbound_snapshot::ask_turn;
-use crate::request_quota::RequestQuota;
+use crate::request_quota::{RequestPermit, RequestQuota};
 
 /// Executes `request` on `member` and sends the reply; refuses it if `request_quota` has no room.
 pub(crate) fn dispatch(
     member: Arc<Member>,
-    request: Request,
+    mut request: Request,
     number: u64,
     replies: FrameSender,
     request_quota: &Arc<RequestQuota>,
@@ -35,7 +36,27 @@ pub(crate) fn dispatch(
             &replies,
         );
     };
+
     let is_append = matches!(request, Request::Append(..));
+    if let Request::Append(mut append, lease) = request {
+        member.metrics.appends_received.inc();
+        member.free_entries();
+        let mut held = member.held_commit();
+        let is_urgent = held.as_ref().is_some_and(|held| held.is_urgent());
+        let commit = held.as_mut().map_or(append.leader_commit, |held| held.receive(&append));
+        drop(held);
+
+        let leader = append.vote.leader_id;
+        let promise =
+            || !is_urgent && member.promise.heartbeat(leader, lease, || member.log.vote());
+        if let Some(direct) = member.replica.gate().admit(&append, promise) {
+            member.metrics.appends_direct.inc();
+            return direct.write(append, move |synced| answer(synced, number, replies, taken));
+        }
+        append.leader_commit = commit;
+        request = Request::Append(append, lease);
+    }
+
     // Unconstrained, because the first poll must reach the group's queue however busy this task has
     // been.
     let mut work = Box::pin(tokio::task::unconstrained(async move {
@@ -52,6 +73,21 @@ pub(crate) fn dispatch(
     tokio::spawn(work);
 }
 
+/// Answers an append that has passed by the core.
+fn answer(synced: io::Result<()>, number: u64, replies: FrameSender, mut taken: RequestPermit) {
+    taken.entries_are_kept();
+    let reply = synced.map_or_else(|error| Reply::Refused(error.to_string()), |()| Reply::Appended);
+    let frame = reply.into_frame(number, replies.level());
+
+    if let Err(spline_wire::TrySendError::Full) = replies.try_send(frame.clone()) {
+        tokio::spawn(async move {
+            // A closed connection needs no reply.
+            let _ = replies.send(frame).await;
+            drop(taken);
+        });
+    }
+}
+
 /// Refuses a request without asking a group.
 pub(crate) fn refuse(frame_number: u64, reason: String, replies: &FrameSender) {
     let frame: Frame = Reply::Refused(reason).into_frame(frame_number, replies.level());
@@ -66,16 +102,14 @@ fn poll_once<F: Future<Output = ()>>(work: Pin<&mut F>) -> bool {
 
 async fn execute(member: &Arc<Member>, request: Request) -> Reply {
     match request {
-        Request::Append(mut append, lease) => {
-            member.metrics.appends_received.inc();
-            member.free_entries();
-            if let Some(mut held) = member.held_commit() {
-                append.leader_commit = held.receive(&append);
+        Request::Append(append, lease) => {
+            let leader = append.vote.leader_id;
+            let mut begun = member.promise.append_begins(lease);
+            let answer = member.replica.append(append).await;
+            if member.replica.gate().has_ended_lease(leader) {
+                begun = begun.without_core_lease();
             }
 
-            let leader = append.vote.leader_id;
-            let begun = member.promise.append_begins(lease);
-            let answer = member.replica.append(append).await;
             match answer {
                 Ok(AppendEntriesResponse::Success) => {
                     if member.promise.accepted(leader, true, begun) {

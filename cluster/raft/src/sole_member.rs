@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::io;
 
 use openraft::EntryPayload;
-use openraft::storage::RaftLogStorage;
 use spline_types::ClusterLevel;
 
 use crate::codec;
@@ -42,7 +41,7 @@ pub(crate) async fn append(
         tokio::task::spawn_blocking(move || LogStore::open(wal, group, level)).await?
     };
 
-    let mut log = open().await?;
+    let log = open().await?;
     let term = term.max(log.vote().map_or(0, |vote| vote.leader_id.term + 1));
     log.save_vote(&Vote::new(term, node.0)).await?;
 

@@ -232,7 +232,7 @@ fn look(member: &Member, now: Moment) -> NextAction {
 fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
     let raft = member.raft.borrow_watched();
     let leader = raft.vote.leader_id;
-    let committed = raft.cluster_committed.as_ref().map_or(0, |id| id.index + 1);
+    let committed = member.acks.committed(&raft).map_or(0, |id| id.index + 1);
     if leader.node_id != member.node.0 {
         return true;
     }

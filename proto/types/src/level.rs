@@ -58,6 +58,8 @@ impl Level {
     pub const SEEDED_HASHES: Self = Self::SPACE;
     /// A copyset's second follower gets small entries in batches.
     pub const DEFERRED_APPENDS: Self = Self::SPACE;
+    /// The entries of a healthy copyset pass by openraft's core.
+    pub const DIRECT_APPENDS: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

@@ -452,6 +452,9 @@ impl Cluster {
 
     fn chunkserver_config(&self, node: &Node) -> spline_chunkserver::Config {
         let is_second = self.with_role(Role::Chunkserver).skip(3).any(|it| it.host == node.host);
+        let mut servers =
+            self.with_role(Role::Chunkserver).zip(self.plan.direct_entries.iter().cycle());
+        let direct = servers.find_map(|(it, entries)| (it.host == node.host).then_some(*entries));
         let class = if is_second { SECOND_CLASS } else { "ssd" };
         spline_chunkserver::Config {
             class: if self.plan.has_two_classes { class } else { "" }.into(),
@@ -468,6 +471,7 @@ impl Cluster {
             log_segment_min: 0,
             general_read_every: self.plan.fast_paths.general_read_every(),
             second_follower_wait_ms: self.plan.second_follower_wait_ms,
+            direct_entries: direct.unwrap_or_default(),
             scrub_rate: "0".into(),
             ..Default::default()
         }

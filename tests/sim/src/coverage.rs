@@ -21,6 +21,13 @@ const PATHS: &[(&str, &str)] = &[
     ("path.leader_transfer", "spline_raft_handovers_total"),
     ("path.deferred_append", "spline_raft_appends_deferred_total"),
     ("path.overdue_commit", "spline_raft_overdue_commits_total"),
+    ("path.direct_append", "spline_raft_appends_direct_total"),
+    ("path.filled_entry", "spline_raft_entries_filled_total"),
+    ("path.blank_entry", "spline_raft_entries_left_blank_total"),
+    ("path.obstacle.link", "spline_raft_direct_obstacles_total{kind=\"link\""),
+    ("path.obstacle.answer", "spline_raft_direct_obstacles_total{kind=\"answer\""),
+    ("path.obstacle.lag", "spline_raft_direct_obstacles_total{kind=\"lag\""),
+    ("path.obstacle.lease", "spline_raft_direct_obstacles_total{kind=\"lease\""),
     ("path.repair", "spline_chunkserver_blocks_mended_total"),
     ("path.fencing", "spline_client_fenced_copysets_total"),
     ("path.late_command_refused", "spline_chunkserver_fenced_total"),
@@ -62,6 +69,7 @@ pub(crate) const ORDERED_TRANSFER: (&str, &str) = ("path.ordered_transfer", "tra
 
 /// What the simulation counts itself, apart from faults and steps.
 const OWN: &[&str] = &[
+    "check.applied_entry",
     "check.checkpoint",
     "check.diff",
     "check.logged_slot",

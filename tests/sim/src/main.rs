@@ -4,7 +4,9 @@
 //! `campaign` runs many seeds, each in a process of its own. For one seed, `run` draws a `plan`,
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
-//! disks get. `coverage` counts what was reached, and `trace` tells what happened. `interposition`
+//! disks get. `log_audit` checks Raft.
+//!
+//! `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
 //! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks,
 //! `ownership` counts what users own.
@@ -23,6 +25,7 @@ mod interposition;
 mod intruder;
 mod kernel;
 mod link;
+mod log_audit;
 mod merge_audit;
 mod operator;
 mod ownership;

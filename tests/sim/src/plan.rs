@@ -37,6 +37,9 @@ const SHARING_SEEDS: u64 = 3;
 const CACHE_BYTES: [u64; 2] = [128 << 10, 256 << 20];
 /// Off, the default, and the limit. There are seven, so that other choices by the seed meet each.
 const SECOND_FOLLOWER_WAITS_MS: [u64; 7] = [0, 20, 20, 100, 20, 2, 100];
+/// How many entries pass by openraft's core at once: none, the default, and few. The chunkservers
+/// of a run take neighbours from this list. There are eleven, for the same reason.
+const DIRECT_ENTRIES: [u64; 11] = [48, 48, 48, 2, 3, 5, 0, 12, 4, 6, 24];
 /// When requests fail, in a run whose volumes do not wait. No policy has a shorter time.
 pub(crate) const FAIL_AFTER: Duration = Duration::from_secs(1);
 
@@ -173,6 +176,8 @@ pub(crate) struct Plan {
     pub(crate) fast_paths: FastPaths,
     /// The chunkservers' setting of that name.
     pub(crate) second_follower_wait_ms: u64,
+    /// Of the first chunkserver, the second, and so on.
+    pub(crate) direct_entries: [u64; DIRECT_ENTRIES.len()],
     /// The policy of all volumes.
     pub(crate) on_unavailable: OnUnavailable,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
@@ -261,6 +266,9 @@ impl Plan {
             fast_paths: FastPaths::of(seed),
             second_follower_wait_ms: SECOND_FOLLOWER_WAITS_MS
                 [seed as usize % SECOND_FOLLOWER_WAITS_MS.len()],
+            direct_entries: std::array::from_fn(|server| {
+                DIRECT_ENTRIES[(seed as usize).wrapping_add(server) % DIRECT_ENTRIES.len()]
+            }),
             cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
             on_unavailable: OnUnavailable::Wait,
             defeats_checksums,

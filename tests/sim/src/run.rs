@@ -7,7 +7,7 @@ use crate::operator::{self, Progress, Step};
 use crate::ownership::SMALL_CAPACITY;
 use crate::plan::{FIRST_TENANT_SEED, Plan, one_of};
 use crate::trace::{self, Detail};
-use crate::{allocator, clock_steps, coverage, encryption, sectors, write_order};
+use crate::{allocator, clock_steps, coverage, encryption, log_audit, sectors, write_order};
 use std::hash::Hasher;
 use std::rc::Rc;
 use std::time::Duration;
@@ -49,6 +49,7 @@ pub(crate) fn simulate(seed: u64, detail: Detail) -> ! {
         let standby = Plan { capacity, ..cluster.plan.clone() };
         let second = standby.has_sites.then(|| Cluster::start(standby, "b-"));
         let all = Vec::from_iter([Rc::clone(&cluster)].into_iter().chain(second));
+        all.iter().for_each(|cluster| log_audit::watch(cluster));
         let disturbed = all.clone();
         let begin_faults =
             move || disturbed.into_iter().for_each(|it| direct(move || disturb(seed, &it)));

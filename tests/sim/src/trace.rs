@@ -1,7 +1,7 @@
 //! What happened in a run, line by line: the product's log and the simulation's own events, each
 //! with the simulated time and its host.
 
-use crate::{coverage, kernel};
+use crate::{coverage, kernel, log_audit};
 use spline_types::lock::Mutex;
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -132,6 +132,10 @@ struct ProductLog;
 
 impl Subscriber for ProductLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        if metadata.target() == log_audit::TARGET {
+            return true;
+        }
+
         // Stalls wait for a line of the raft log.
         let has_debug = detail() == Detail::Requests || metadata.target().ends_with("::log_store");
         let most = if has_debug { Level::DEBUG } else { Level::INFO };
@@ -139,6 +143,10 @@ impl Subscriber for ProductLog {
     }
 
     fn event(&self, logged: &Event<'_>) {
+        if logged.metadata().target() == log_audit::TARGET {
+            return log_audit::note(logged);
+        }
+
         let level = *logged.metadata().level();
         let mut text = format!("{level:<5}");
         logged.record(&mut |field: &Field, value: &dyn fmt::Debug| {

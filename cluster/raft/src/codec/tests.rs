@@ -60,7 +60,7 @@ fn golden_records() {
     assert_eq!(hex(&blank), format!("0200{leader}"));
     let (_, command, _) = encode_entry(entry(EntryPayload::Normal(EntryCommand::default())), LEVEL);
     assert_eq!(hex(&command), format!("0201{leader}"));
-    let bundle = EntryCommand { is_bundle: true, ..EntryCommand::default() };
+    let bundle = EntryCommand { kind: EntryKind::Bundle, ..EntryCommand::default() };
     let (_, bundle, _) = encode_entry(entry(EntryPayload::Normal(bundle)), LEVEL);
     assert_eq!(hex(&bundle), format!("0203{leader}"));
     let (_, members, _) = encode_entry(entry(EntryPayload::Membership(membership())), LEVEL);

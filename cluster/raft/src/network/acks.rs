@@ -5,6 +5,8 @@
 //! before it was sent. `hosted_replica` and `group` read the result. openraft keeps such a record
 //! too, but may count a message as accepted when the peer has only answered an earlier one. A
 //! leader would then read under a lease that no follower has granted.
+//!
+//! A leader whose entries pass by the core also notes here how far they have got.
 
 use smallvec::SmallVec;
 use spline_types::lock::Mutex;
@@ -12,9 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use openraft::RaftMetrics;
 use tokio::sync::Notify;
 
-use crate::openraft_types::LeaderId;
+use crate::direct::rules::Tally;
+use crate::openraft_types::{LeaderId, LogId, TypeConfig};
 use crate::vocabulary::NodeId;
 use spline_process::clock::Moment;
 
@@ -32,6 +36,8 @@ pub(crate) struct Acks {
     /// While this is set, openraft's heartbeats are answered here, for the peers that were heard
     /// since.
     answers_since: Mutex<Option<Moment>>,
+    /// Of the last reservation.
+    tally: Mutex<Option<Tally>>,
 }
 
 /// Ends [`Acks::answer_locally`] when it is dropped.
@@ -66,6 +72,26 @@ impl Acks {
         }
         drop(heard);
         self.change.notify_waiters();
+    }
+
+    pub(crate) fn publish(&self, tally: Tally) {
+        *self.tally.lock() = Some(tally);
+    }
+
+    /// What `leader` knows ahead of its core.
+    pub(crate) fn tally(&self, leader: LeaderId) -> Option<Tally> {
+        self.tally.lock().filter(|tally| tally.leader == leader)
+    }
+
+    /// The last entry that a member is known to have synced. `None` unless `raft` leads.
+    pub(crate) fn matched(&self, raft: &RaftMetrics<TypeConfig>, node: NodeId) -> Option<LogId> {
+        let in_core = *raft.replication.as_ref()?.get(&node.0)?;
+        in_core.max(self.tally(raft.vote.leader_id).and_then(|tally| tally.synced_by(node)))
+    }
+
+    /// The last entry that a leader knows to be committed.
+    pub(crate) fn committed(&self, raft: &RaftMetrics<TypeConfig>) -> Option<LogId> {
+        raft.cluster_committed.max(self.tally(raft.vote.leader_id).map(|tally| tally.committed()))
     }
 
     /// From now on no read may rely on the lease of this replica's leadership in `term`, because

@@ -12,6 +12,8 @@
 //! The stream of a [second follower](super::second_follower) defers small entries. It reads no more
 //! of them until it is released, and then sends all as one message.
 //!
+//! Entries that the peer has got past the core (see `direct`) are answered without a message.
+//!
 //! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
 //! it gets a whole window of messages.
 
@@ -28,7 +30,7 @@ use tokio::time::{Instant, Interval, interval_at};
 
 use super::acks::Acks;
 use super::peers::Link;
-use super::second_follower::{Followers, Rank, Release};
+use super::second_follower::{Followers, Priority, Release};
 use super::{broken, unexpected, unreachable};
 use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
 use crate::follower_lease::Lease;
@@ -40,7 +42,7 @@ use spline_process::clock::Moment;
 pub(crate) const WINDOW_MESSAGES: usize = 64;
 /// Most unanswered bytes of one stream (a single larger message goes alone). A hundred groups must
 /// not pile up gigabytes.
-const WINDOW_BYTES: usize = 8 << 20;
+pub(crate) const WINDOW_BYTES: usize = 8 << 20;
 
 /// How long a message without entries waits for the next entries.
 const COMMIT_HOLD: Duration = Duration::from_millis(50);
@@ -60,6 +62,9 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(300);
 /// may purge the log that the stream needs. Otherwise a follower whose disk has no room for its log
 /// would fill the logs of all others.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// The number of a request that was not sent. Links count from 1.
+const NO_REQUEST: u64 = 0;
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
@@ -128,7 +133,7 @@ struct Session<S> {
     input_ended: bool,
     batching: Batching,
     /// As of the last message with entries.
-    rank: Rank,
+    priority: Priority,
     deferred: Option<Deferred>,
     positions: Positions,
     late: Option<LateAnswers>,
@@ -174,7 +179,7 @@ where
         input,
         input_ended: false,
         batching,
-        rank: Rank::Unranked,
+        priority: Priority::Equal,
         deferred: None,
         positions: Positions::default(),
         late: None,
@@ -275,9 +280,39 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         true
     }
 
-    async fn accept(&mut self, request: Option<AppendRequest>) -> Result<(), String> {
+    /// Answers the first entries of `append` that the peer has acknowledged past the core, and
+    /// removes them. Returns whether that leaves no entries.
+    fn skip_acknowledged(&mut self, append: &mut AppendRequest) -> bool {
+        let leader = append.vote.leader_id;
+        let synced = self.acks.tally(leader).and_then(|tally| tally.synced_by(self.to.node));
+        let count = append.entries.partition_point(|entry| Some(entry.log_id) <= synced);
+        let Some(last) = append.entries.drain(..count).next_back().map(|entry| entry.log_id) else {
+            return false;
+        };
+
+        let previous = append.prev_log_id.replace(last);
+        (self.positions.sent, self.held) = (Some(last), None);
+        self.sent.push_back(InFlightAppend {
+            request: NO_REQUEST,
+            leader,
+            begun: Moment::now(),
+            sent_at: Instant::now(),
+            previous,
+            last: Some(last),
+            bytes: 0,
+            may_be_late: false,
+            reply: Some(Reply::Appended),
+        });
+        append.entries.is_empty()
+    }
+
+    async fn accept(&mut self, mut request: Option<AppendRequest>) -> Result<(), String> {
         let committed = request.as_ref().and_then(|request| request.leader_commit);
         self.positions.committed = self.positions.committed.max(committed);
+
+        if request.as_mut().is_some_and(|request| self.skip_acknowledged(request)) {
+            return Ok(());
+        }
 
         match request {
             None => self.input_ended = true,
@@ -307,10 +342,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
     /// Returns `Some` if a message with entries shall wait for a batch.
     fn defer(&mut self, append: &AppendRequest) -> Option<Release> {
         let followers = self.batching.followers.as_ref()?;
-        self.rank = followers.rank_of(self.to.node);
+        self.priority = followers.priority_of(self.to.node);
 
         let may_wait = self.is_open && self.positions.urgent <= self.positions.sent_commit;
-        let release = may_wait.then(|| followers.defer(self.rank, append)).flatten();
+        let release = may_wait.then(|| followers.defer(self.priority, append)).flatten();
         if release.is_none() {
             followers.note_sent(append);
         }
@@ -365,7 +400,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         // Not those of a peer that catches up, or during a change of members. The second follower
         // waits only while openraft knows that the first has everything.
         let may_be_late = self.batching.is_on
-            && self.rank != Rank::First
+            && self.priority != Priority::First
             && bytes < LATE_BYTES
             && last > append.leader_commit
             && positions.urgent <= append.leader_commit;

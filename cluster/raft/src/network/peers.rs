@@ -537,4 +537,20 @@ impl Link {
         }
         Ok(id)
     }
+
+    /// As [`Link::send`], but returns `None` if the connection is broken or has no room now.
+    pub(crate) fn try_send(
+        &self,
+        to: To,
+        request: Request,
+        replies: &mpsc::UnboundedSender<(u64, Option<Frame>)>,
+    ) -> Option<u64> {
+        let id = self.enter(Waiter::Stream(replies.clone())).ok()?;
+        self.sent();
+        if self.sender.try_send(request.into_frame(to, id, self.sender.level())).is_err() {
+            self.forget(std::iter::once(id));
+            return None;
+        }
+        Some(id)
+    }
 }

@@ -23,6 +23,7 @@ use spline_types::{ClusterLevel, Level};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::acks::Acks;
 use crate::log_store::is_large;
 use crate::metrics::Metrics;
 use crate::openraft_types::{AppendRequest, MetricsReceiver, TypeConfig, command_bytes};
@@ -50,15 +51,17 @@ struct State {
 /// A stream in the backlog. Dropping this releases the stream.
 struct WaitingStream {
     raft: MetricsReceiver,
+    acks: Arc<Acks>,
     _release: oneshot::Sender<Infallible>,
 }
 
 impl WaitingStream {
     fn positions(&self) -> Positions {
         let raft = self.raft.borrow_watched();
+        let filled = self.acks.tally(raft.vote.leader_id).and_then(|tally| tally.filled);
         Positions {
-            last: raft.last_log_index,
-            committed: raft.cluster_committed.map(|id| id.index),
+            last: filled.map(|id| id.index).or(raft.last_log_index),
+            committed: self.acks.committed(&raft).map(|id| id.index),
         }
     }
 }
@@ -97,25 +100,26 @@ impl Deferrals {
 
 /// What a follower's stream is to its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Rank {
+pub(crate) enum Priority {
     /// Commits rely on its answers.
     First,
     /// Commits can do without it, as long as the leader and the first follower keep up.
     Second { first: HostId, are_others_current: bool },
     /// The group has other members than three voters, or the level is too low.
-    Unranked,
+    Equal,
 }
 
 /// The followers of one group, while this replica leads it.
 pub(crate) struct Followers {
     group: GroupId,
     host: Arc<Deferrals>,
+    acks: Arc<Acks>,
     raft: OnceLock<MetricsReceiver>,
 }
 
 impl Followers {
-    pub(crate) fn new(group: GroupId, host: Arc<Deferrals>) -> Self {
-        Self { group, host, raft: OnceLock::new() }
+    pub(crate) fn new(group: GroupId, host: Arc<Deferrals>, acks: Arc<Acks>) -> Self {
+        Self { group, host, acks, raft: OnceLock::new() }
     }
 
     /// Gives it the group's state, which exists only after the network.
@@ -123,32 +127,43 @@ impl Followers {
         self.raft.get_or_init(|| raft);
     }
 
-    pub(crate) fn rank_of(&self, follower: NodeId) -> Rank {
+    pub(crate) fn priority_of(&self, follower: NodeId) -> Priority {
         let raft = self.raft.get().filter(|_| self.host.level.get() >= Level::DEFERRED_APPENDS);
         let other = raft.and_then(|raft| OtherFollower::of(&raft.borrow_watched(), follower));
         let Some(OtherFollower { node, are_others_current }) = other else {
-            return Rank::Unranked;
+            return Priority::Equal;
         };
 
-        let first = self.host.state.lock().ranking.first_of(follower.host(), node.host());
-        if first == follower.host() {
-            return Rank::First;
+        if self.first_of(follower, node) == follower {
+            return Priority::First;
         }
-        Rank::Second { first, are_others_current }
+        Priority::Second { first: node.host(), are_others_current }
     }
 
-    /// Returns `Some` if a stream of this `rank` shall keep `append` back, and all that follows.
-    pub(crate) fn defer(&self, rank: Rank, append: &AppendRequest) -> Option<Release> {
-        let Rank::Second { first, are_others_current: true } = rank else { return None };
-        let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?.clone();
+    /// Which of two followers gets entries at once.
+    pub(crate) fn first_of(&self, one: NodeId, other: NodeId) -> NodeId {
+        let first = self.host.state.lock().ranking.first_of(one.host(), other.host());
+        if first == one.host() { one } else { other }
+    }
+
+    /// Returns `Some` if a stream of this `priority` shall keep `append` back, and all that follows.
+    pub(crate) fn defer(&self, priority: Priority, append: &AppendRequest) -> Option<Release> {
+        let Priority::Second { first, are_others_current: true } = priority else { return None };
+        let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?;
         // A follower that catches up would wait again and again.
         if append.entries.last().map(|it| it.log_id.index) < raft.borrow_watched().last_log_index {
             return None;
         }
+        self.wait_beside(first)
+    }
 
+    /// Returns `Some` if the second follower may wait, while the one on the host `first` does not.
+    pub(crate) fn wait_beside(&self, first: HostId) -> Option<Release> {
         let (_release, release) = oneshot::channel();
+        let (raft, acks) = (self.raft.get()?.clone(), Arc::clone(&self.acks));
         let mut state = self.host.state.lock();
-        let (stream, usual) = (WaitingStream { raft, _release }, state.ranking.time_of(first));
+        let (stream, usual) =
+            (WaitingStream { raft, acks, _release }, state.ranking.time_of(first));
         if !state.backlog.add(self.group, stream, usual, Instant::now()) {
             return None;
         }

@@ -1,7 +1,9 @@
 //! Connects the user's state machine to openraft: committed entries become batches for `apply`, the
 //! answers go to the proposers, and openraft's snapshot build makes a checkpoint.
 //!
-//! Only openraft's state machine task calls this; checkpoints run beside it, one at a time.
+//! openraft's state machine task calls this, and so does a leader that commits ahead of its core
+//! (see `direct`). They take turns, and the second skips what the first has applied. Checkpoints
+//! run beside them, one at a time.
 //! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's
 //! own log has it on disk.
 
@@ -9,23 +11,28 @@ use spline_types::lock::Mutex;
 use std::convert::Infallible;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use futures_util::{Stream, TryStreamExt};
+use openraft::raft::ClientWriteResponse;
+use openraft::raft::responder::Responder as _;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use spline_types::Level;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::codec;
+use crate::direct::log::DirectLog;
 use crate::entry_bundle;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
-use crate::openraft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, log_id, position};
-use crate::proposal_quota::EntryCommand;
+use crate::openraft_types::{
+    LogId, Proposed, Proposer, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
+};
+use crate::proposal_quota::{EntryCommand, EntryKind};
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
-use crate::vocabulary::{GroupId, LogCommand, LogPosition};
+use crate::vocabulary::{Answer, GroupId, LogCommand, LogPosition};
 
 /// A batch for `apply` ends at this many bytes (a single larger command goes alone),
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -47,10 +54,22 @@ pub(crate) enum SnapshotData {
     Sink(Box<dyn SnapshotSink>),
 }
 
+/// openraft's handle. The state machine ends with it.
+pub(crate) struct SharedAdapter {
+    adapter: Arc<tokio::sync::Mutex<Adapter>>,
+    /// The last entry that openraft has had applied.
+    applied: Option<LogId>,
+}
+
+/// The handle of a leader that commits ahead of its core.
+#[derive(Clone)]
+pub(crate) struct Applier(Weak<tokio::sync::Mutex<Adapter>>);
+
 pub(crate) struct Adapter {
     group: GroupId,
     machine: Box<dyn StateMachine>,
     log: LogStore,
+    direct: DirectLog,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// The last entry in the log at the start. Entries up to there may have been applied before.
@@ -64,20 +83,22 @@ pub(crate) struct Adapter {
     /// has changed since the failed one began.
     unfinished: Arc<tokio::sync::Mutex<bool>>,
     metrics: Arc<Metrics>,
-    /// Dropped together with the adapter. This tells that nothing will be applied any more, also if
-    /// `apply` has panicked.
-    _alive: oneshot::Sender<Infallible>,
+    /// Dropped when nothing will be applied any more, also if `apply` has panicked.
+    alive: Option<oneshot::Sender<Infallible>>,
+    /// Why that is, if `apply` has failed.
+    failure: Option<String>,
 }
 
 impl Adapter {
     pub(crate) fn new(
         group: GroupId,
         machine: Box<dyn StateMachine>,
-        log: LogStore,
+        direct: DirectLog,
         started: Arc<AtomicBool>,
         metrics: Arc<Metrics>,
         alive: oneshot::Sender<Infallible>,
     ) -> io::Result<Adapter> {
+        let log = direct.store().clone();
         let last = machine.checkpoint();
         let membership = codec::decode_membership(&last.membership)?;
         let applied = last.position.as_ref().map(log_id);
@@ -86,11 +107,11 @@ impl Adapter {
             log.checkpointed(position.index);
         }
         let replay_until = log.last().map(|last| last.index);
-        let _alive = alive;
         Ok(Adapter {
             group,
             machine,
             log,
+            direct,
             applied,
             membership,
             replay_until,
@@ -98,13 +119,22 @@ impl Adapter {
             started,
             unfinished: Arc::default(),
             metrics,
-            _alive,
+            alive: Some(alive),
+            failure: None,
         })
     }
 
-    /// A sink for a snapshot that a leader wants to send.
-    pub(crate) fn sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
-        self.machine.snapshot_sink()
+    /// Makes the handles of openraft and of a leader.
+    pub(crate) fn share(self) -> (SharedAdapter, Applier) {
+        let applied = self.applied;
+        let adapter = Arc::new(tokio::sync::Mutex::new(self));
+        let applier = Applier(Arc::downgrade(&adapter));
+        (SharedAdapter { adapter, applied }, applier)
+    }
+
+    fn ensure_alive(&self) -> io::Result<()> {
+        let reason = || self.failure.clone().unwrap_or_else(|| "apply has panicked".to_owned());
+        self.alive.as_ref().map(drop).ok_or_else(|| io::Error::other(reason()))
     }
 
     async fn flush(&mut self, batch: &mut Batch) -> io::Result<()> {
@@ -162,19 +192,50 @@ impl Adapter {
             group: self.group,
             job: Mutex::new(may_begin.then(|| (self.machine.begin_checkpoint(), unfinished))),
             meta: SnapshotMeta { last_log_id: applied, last_membership: self.membership.clone() },
+            reported: applied,
             last_command: self.log.applied(),
             log: self.log.clone(),
             metrics: self.metrics.clone(),
         }
     }
 
-    async fn apply_all<T>(&mut self, mut entries: T) -> io::Result<()>
+    /// Applies those of `entries` that are not applied yet, and returns the last of all. After an
+    /// error or a panic, nothing more is applied.
+    async fn apply<T>(&mut self, entries: T) -> io::Result<Option<LogId>>
     where
-        T: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+        T: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        self.ensure_alive()?;
+        let alive = self.alive.take();
+        let outcome = self.apply_all(entries).await;
+
+        match &outcome {
+            Ok(_) => self.alive = alive,
+            Err(error) => {
+                self.failure = Some(error.to_string());
+                tracing::error!(
+                    group = %self.group,
+                    %error,
+                    "apply failed, this replica stops; restart the process to recover it"
+                );
+            }
+        }
+        outcome
+    }
+
+    async fn apply_all<T>(&mut self, mut entries: T) -> io::Result<Option<LogId>>
+    where
+        T: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         let mut batch = Batch::default();
-        let mut last = self.applied;
+        let (mut last, mut seen) = (self.applied, None);
         while let Some((entry, responder)) = entries.try_next().await? {
+            seen = Some(entry.log_id);
+            if seen <= self.applied {
+                answer_empty(responder);
+                continue;
+            }
+
             let previous = last.replace(entry.log_id);
             debug_assert!(previous < last, "{last:?} is applied after {previous:?}");
             debug_assert!(last <= self.log.last(), "{last:?} is applied beyond the log");
@@ -184,6 +245,7 @@ impl Adapter {
                     if batch.is_full(&entry_command) {
                         self.flush(&mut batch).await?;
                     }
+                    let responder = self.responder(entry.log_id, responder);
                     batch.push(previous, position(&entry.log_id), entry_command, responder)?;
                 }
                 EntryPayload::Membership(membership) => {
@@ -197,7 +259,49 @@ impl Adapter {
         }
         self.flush(&mut batch).await?;
         self.applied = last;
-        Ok(())
+        Ok(seen)
+    }
+
+    /// Who waits for the entry `id`. For a filled entry, openraft knows only who has reserved it.
+    fn responder(
+        &self,
+        id: LogId,
+        of_core: Option<ApplyResponder<TypeConfig>>,
+    ) -> Option<Responder> {
+        let Some(proposer) = self.direct.take_proposer(id) else {
+            return of_core.map(Responder::Core);
+        };
+        answer_empty(of_core);
+        Some(Responder::Direct(id, proposer))
+    }
+}
+
+impl Applier {
+    /// Applies the committed entries up to `index`. Returns false if the replica stops.
+    pub(crate) async fn apply_up_to(&self, index: u64) -> bool {
+        let Some(adapter) = self.0.upgrade() else { return false };
+        let mut adapter = adapter.lock().await;
+
+        let next = adapter.applied.map_or(0, |applied| applied.index + 1);
+        let entries = adapter.log.stream(next..index + 1).map_ok(|entry| (entry, None));
+        adapter.apply(entries).await.is_ok()
+    }
+}
+
+/// The callers of an entry's commands.
+enum Responder {
+    Core(ApplyResponder<TypeConfig>),
+    Direct(LogId, Proposer<Proposed>),
+}
+
+impl Responder {
+    fn send(self, data: Vec<Answer>) {
+        match self {
+            Self::Core(responder) => responder.send(data),
+            Self::Direct(log_id, proposer) => {
+                proposer.on_complete(Ok(ClientWriteResponse { log_id, data, membership: None }));
+            }
+        }
     }
 }
 
@@ -219,7 +323,7 @@ struct BatchEntry {
     previous: Option<LogId>,
     /// Where its commands are in the batch.
     commands: Range<usize>,
-    responder: Option<ApplyResponder<TypeConfig>>,
+    responder: Option<Responder>,
 }
 
 impl Batch {
@@ -234,11 +338,11 @@ impl Batch {
         previous: Option<LogId>,
         at: LogPosition,
         entry_command: EntryCommand,
-        responder: Option<ApplyResponder<TypeConfig>>,
+        responder: Option<Responder>,
     ) -> io::Result<()> {
         self.bytes += entry_command.bytes();
         let before = self.commands.len();
-        if entry_command.is_bundle {
+        if entry_command.kind == EntryKind::Bundle {
             let commands = entry_bundle::untie(&entry_command.command)?;
             self.commands.extend(commands.into_iter().map(|command| (at, command)));
         } else {
@@ -253,31 +357,39 @@ impl Batch {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Adapter {
+impl SharedAdapter {
+    /// A sink for a snapshot that a leader wants to send.
+    pub(crate) async fn sink(&mut self) -> io::Result<Box<dyn SnapshotSink>> {
+        self.adapter.lock().await.machine.snapshot_sink()
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for SharedAdapter {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.membership.clone()))
+        Ok((self.applied, self.adapter.lock().await.membership.clone()))
     }
 
     async fn apply<T>(&mut self, entries: T) -> io::Result<()>
     where
         T: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let outcome = self.apply_all(entries).await;
-        if let Err(error) = &outcome {
-            tracing::error!(
-                group = %self.group,
-                %error,
-                "apply failed, this replica stops; restart the process to recover it"
-            );
-        }
-        outcome
+        let last = self.adapter.lock().await.apply(entries).await?;
+        self.applied = self.applied.max(last);
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        self.builder(self.applied).await
+        let mut adapter = self.adapter.lock().await;
+        if adapter.alive.is_none() {
+            // The state may be applied in part, so no checkpoint may begin.
+            *adapter.unfinished.lock().await = true;
+        }
+
+        let applied = adapter.applied;
+        Builder { reported: self.applied, ..adapter.builder(applied).await }
     }
 
     async fn install_snapshot(
@@ -289,30 +401,35 @@ impl RaftStateMachine<TypeConfig> for Adapter {
             return Err(io::Error::other("a snapshot without contents can not be installed"));
         };
         debug_assert!(meta.last_log_id >= self.applied, "{meta} replaces {:?}", self.applied);
+        let adapter = &mut *self.adapter.lock().await;
+        adapter.ensure_alive()?;
 
         sink.finish().await?;
-        self.machine.installed(to_checkpoint(meta, self.log.level())).await?;
-        self.applied = meta.last_log_id;
-        self.membership = meta.last_membership.clone();
-        tracing::info!(group = %self.group, meta = %meta, "snapshot installed");
+        adapter.machine.installed(to_checkpoint(meta, adapter.log.level())).await?;
+        (adapter.applied, self.applied) = (meta.last_log_id, meta.last_log_id);
+        adapter.membership = meta.last_membership.clone();
+        tracing::info!(group = %adapter.group, meta = %meta, "snapshot installed");
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<OpenraftSnapshot>> {
-        if !self.started.load(Ordering::Acquire) {
-            let meta = self.recovered.clone();
+        let adapter = self.adapter.lock().await;
+        adapter.ensure_alive()?;
+        if !adapter.started.load(Ordering::Acquire) {
+            let meta = adapter.recovered.clone();
             return Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Local }));
         }
-        if let Some(applied) = self.applied
-            && let Some(source) = self.machine.exact_source(position(&applied)).await
+
+        if let Some(applied) = adapter.applied
+            && let Some(source) = adapter.machine.exact_source(position(&applied)).await
         {
             let meta = SnapshotMeta {
-                last_log_id: self.applied,
-                last_membership: self.membership.clone(),
+                last_log_id: adapter.applied,
+                last_membership: adapter.membership.clone(),
             };
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Source(source) }));
         }
-        let (checkpoint, source) = self.machine.snapshot_source()?;
+        let (checkpoint, source) = adapter.machine.snapshot_source()?;
         let meta = to_meta(&checkpoint)?;
         Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::Source(source) }))
     }
@@ -337,6 +454,8 @@ pub(crate) struct Builder {
     group: GroupId,
     job: Mutex<Option<GuardedJob>>,
     meta: SnapshotMeta,
+    /// What openraft is told that the checkpoint covers: no more than the core has committed.
+    reported: Option<LogId>,
     /// It may have been applied early. A blank entry after it is not waited for: in a full log it
     /// needs the room that this checkpoint makes.
     last_command: Option<LogPosition>,
@@ -365,6 +484,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             self.log.checkpointed(last.index);
         }
         self.metrics.checkpoints.inc();
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData::Local })
+        let meta = SnapshotMeta { last_log_id: self.reported, ..self.meta.clone() };
+        Ok(Snapshot { meta, snapshot: SnapshotData::Local })
     }
 }

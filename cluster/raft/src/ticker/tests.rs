@@ -71,7 +71,7 @@ async fn a_leader_whose_core_panics_is_silent_reads_nothing_and_says_that_it_has
     let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
     let (raft, parts) =
         host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
-    let group = host.0.enter(GroupId(1), NodeId(1), Arc::new(raft.clone()), parts);
+    let group = host.0.enter(GroupId(1), NodeId(1), raft.clone(), parts);
     group.bootstrap(&[NodeId(1)]).await.expect("bootstraps");
     until("it leads", &group, |group| group.status().role == Role::Leader).await;
     for _ in 0..20 {

@@ -224,7 +224,7 @@ async fn second_follower(last: Option<u64>) -> Peer {
 
     let metrics = Arc::new(Metrics::register(&mut Registry::default()));
     let host = Deferrals::new(HostId(3), WAIT, ClusterLevel::new(Level::DEFERRED_APPENDS), metrics);
-    let followers = Arc::new(Followers::new(GroupId(7), Arc::new(host)));
+    let followers = Arc::new(Followers::new(GroupId(7), Arc::new(host), Arc::default()));
     followers.observe(TypeConfig::watch_channel(raft).1);
     let mut peer = Peer::start_as(Batching { is_on: true, followers: Some(followers) }).await;
 

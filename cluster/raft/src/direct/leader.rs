@@ -1,0 +1,241 @@
+//! Decides when a leader reserves log ids, and fills them with its proposals.
+//!
+//! Driven by the task of `proposal_rounds`. A busy leader of three healthy voters opens a
+//! reservation, and [`replication`] sends and commits what is filled. At any obstacle the
+//! reservation is closed, and the core goes on from there.
+
+mod replication;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use spline_process::clock::Moment;
+use tokio::sync::oneshot;
+
+use super::pipeline::{Obstacle, Pipeline};
+use super::rules::{Reservation, Synced};
+use crate::codec::message::To;
+use crate::log_store::is_large;
+use crate::openraft_instance::Replica;
+use crate::openraft_types::{LeaderId, Outcome, Proposal, Proposed, proposer};
+use crate::proposal_quota::{EntryCommand, EntryKind};
+use crate::vocabulary::NodeId;
+pub(crate) use replication::LeaderParts;
+use replication::{Ending, Replication};
+
+/// A reservation begins after a row of small proposals that is this part of its size. Closing it
+/// costs blank entries, which a few proposals do not pay for.
+const ROW_DIVISOR: u64 = 6;
+/// More ids are asked for when this part of a reservation is left.
+const REST_DIVISOR: u64 = 3;
+/// A pause of this length ends a row.
+const ROW_PAUSE: Duration = Duration::from_millis(500);
+/// How long all entries go through the core after an obstacle.
+const OBSTACLE_PAUSE: Duration = Duration::from_secs(1);
+/// Most entries that a voter may lack when a reservation begins. They may be sent twice.
+const LAG_ENTRIES_MAX: u64 = 128;
+
+pub(crate) struct DirectLeader {
+    parts: Arc<LeaderParts>,
+    replica: Arc<dyn Replica>,
+    /// Exists while a reservation is open.
+    replication: Option<Replication>,
+    request: IdRequest,
+    /// Small proposals in a row, and when the last one came.
+    row: u64,
+    proposed_at: Moment,
+    paused_until: Moment,
+}
+
+/// The last request for ids.
+enum IdRequest {
+    Answered,
+    /// The core will extend a reservation that ends here, or refuse.
+    Sent {
+        end: u64,
+        refusal: oneshot::Receiver<Outcome<Proposed>>,
+    },
+    /// The core's own lease had ended at this moment.
+    Refused(Moment),
+}
+
+impl DirectLeader {
+    pub(crate) fn new(parts: LeaderParts, replica: Arc<dyn Replica>) -> Self {
+        let now = Moment::now();
+        Self {
+            parts: Arc::new(parts),
+            replica,
+            replication: None,
+            request: IdRequest::Answered,
+            row: 0,
+            proposed_at: now,
+            paused_until: now,
+        }
+    }
+
+    /// Sends what was filled, and handles the answers until `work` ends.
+    pub(crate) async fn serve_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        self.send();
+        while self.replication.is_some() {
+            tokio::select! {
+                biased;
+                () = self.serve() => {}
+                done = &mut work => return done,
+            }
+        }
+        work.await
+    }
+
+    /// Gives a proposal a reserved id. Returns the proposal if it must go through the core.
+    pub(crate) async fn propose(&mut self, proposal: Proposal) -> Option<Proposal> {
+        if self.replication.is_none() && self.is_worth_it(&proposal.command) {
+            self.replication = self.open();
+        }
+        let Some(replication) = &mut self.replication else { return Some(proposal) };
+        let leader = replication.leader();
+        if proposal.leader.is_some_and(|only| only != leader) {
+            return Some(proposal);
+        }
+        if let Err(obstacle) = replication.expect(&proposal.command) {
+            self.close(obstacle.into());
+            return Some(proposal);
+        }
+
+        while self.replication.is_some() {
+            self.reserve(leader).await;
+            if let Some(end) = self.parts.log.free_end() {
+                end.fill(proposal.command, proposal.proposer);
+                return None;
+            }
+
+            // The core needs no disk to append placeholders.
+            self.send();
+            match self.request {
+                IdRequest::Sent { .. } => self.serve().await,
+                IdRequest::Answered | IdRequest::Refused(_) => self.close(Ending::Closed),
+            }
+        }
+        Some(proposal)
+    }
+
+    fn is_worth_it(&mut self, command: &EntryCommand) -> bool {
+        if !self.parts.setting.is_on() {
+            return false;
+        }
+
+        let now = Moment::now();
+        let is_in_row = !is_large(command) && now.since(self.proposed_at) < ROW_PAUSE;
+        self.row = if is_in_row { self.row + 1 } else { 0 };
+        self.proposed_at = now;
+        self.row > self.parts.setting.entries / ROW_DIVISOR && now >= self.paused_until
+    }
+
+    /// Opens a reservation if this replica leads three settled voters that have nearly all of its
+    /// log.
+    fn open(&self) -> Option<Replication> {
+        let LeaderParts { group, node, log, acks, peers, raft, .. } = &*self.parts;
+        let (leader, voters) = {
+            let raft = raft.borrow_watched();
+            let members = &raft.membership_config;
+            let [voters] = &members.membership().get_joint_config()[..] else { return None };
+            let is_settled = members.log_id() <= &raft.last_applied;
+            let has_learners = members.membership().learner_ids().next().is_some();
+            if raft.state != ServerState::Leader || !is_settled || has_learners || voters.len() != 3
+            {
+                return None;
+            }
+
+            let synced = |node| Some(Synced { node, last: acks.matched(&raft, node)? });
+            let mut others = voters.iter().map(|voter| NodeId(*voter)).filter(|it| it != node);
+            let own = Synced { node: *node, last: log.store().durable()? };
+            let voters = [own, synced(others.next()?)?, synced(others.next()?)?];
+            others.next().is_none().then_some((raft.vote.leader_id, voters))?
+        };
+
+        let last = log.store().last()?;
+        if voters.iter().any(|voter| voter.last.index + LAG_ENTRIES_MAX < last.index) {
+            return None;
+        }
+        let pipeline = |Synced { node, last }| {
+            Some(Pipeline::new(To { group: *group, node }, peers.peer(node.host()).live()?, last))
+        };
+        let followers = [pipeline(voters[1])?, pipeline(voters[2])?];
+        self.parts.ensure_healthy(leader, &followers).ok()?;
+
+        let reservation = Reservation::new(leader, voters, last)?;
+        let tally = reservation.tally();
+        log.open(reservation).then(|| Replication::new(Arc::clone(&self.parts), tally, followers))
+    }
+
+    /// Asks the core for more ids if few are left.
+    async fn reserve(&mut self, leader: LeaderId) {
+        let Some(free) = self.parts.log.free() else { return self.close(Ending::Closed) };
+        let entries = self.parts.setting.entries;
+        let may_ask = match self.request {
+            IdRequest::Answered => true,
+            IdRequest::Sent { end, .. } => end != free.end,
+            IdRequest::Refused(at) => at.elapsed() >= self.parts.heartbeat,
+        };
+        if !may_ask {
+            return;
+        }
+        self.request = IdRequest::Answered;
+        if free.end - free.start > entries / REST_DIVISOR {
+            return;
+        }
+
+        let (proposer, refusal) = proposer();
+        let mut proposer = Some(proposer);
+        for _ in 0..entries {
+            let command = EntryCommand { kind: EntryKind::Placeholder, ..EntryCommand::default() };
+            // A replica that has stopped drops the proposer, which counts as a refusal.
+            let _ = self.replica.propose(command, proposer.take(), Some(leader)).await;
+        }
+        self.request = IdRequest::Sent { end: free.end, refusal };
+    }
+
+    /// Waits for one event of the reservation, and handles it. Cancel safe.
+    async fn serve(&mut self) {
+        let Some(replication) = &mut self.replication else { return };
+        let request = &mut self.request;
+        let outcome = async move {
+            let IdRequest::Sent { refusal, .. } = request else {
+                return std::future::pending().await;
+            };
+            let is_granted = refusal.await.is_ok_and(|(outcome, _)| outcome.lock().is_ok());
+            *request =
+                if is_granted { IdRequest::Answered } else { IdRequest::Refused(Moment::now()) };
+        };
+
+        let served = tokio::select! {
+            biased;
+            served = replication.serve() => served,
+            () = outcome => Ok(()),
+        };
+        served.unwrap_or_else(|ending| self.close(ending));
+    }
+
+    fn send(&mut self) {
+        if let Some(Err(ending)) = self.replication.as_mut().map(Replication::send) {
+            self.close(ending);
+        }
+    }
+
+    fn close(&mut self, ending: Ending) {
+        if let Ending::Obstacle(obstacle) = ending {
+            self.parts.metrics.direct_obstacles.get_or_create(&[("kind", obstacle.label())]).inc();
+            self.paused_until = Moment::now() + OBSTACLE_PAUSE;
+        }
+        (self.replication, self.request, self.row) = (None, IdRequest::Answered, 0);
+    }
+}
+
+impl From<Obstacle> for Ending {
+    fn from(obstacle: Obstacle) -> Self {
+        Self::Obstacle(obstacle)
+    }
+}

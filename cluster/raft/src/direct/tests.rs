@@ -1,0 +1,220 @@
+//! What direct appends assume of openraft. A new version that breaks an assumption fails a test
+//! here. The tests of `tests/cluster/direct.rs` have those about a leader's streams.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesResponse;
+use openraft::{EntryPayload, Raft, ServerState};
+use prometheus_client::registry::Registry;
+use spline_types::{ClusterLevel, Level};
+use spline_wire::{FrameSender, Identity};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+use crate::codec::message::{Reply, Request};
+use crate::group::{Group, Role};
+use crate::host::{RaftConfig, RaftHost};
+use crate::openraft_types::{
+    AppendRequest, Entry, LeaderId, LogId, Membership, SnapshotMeta, TypeConfig, Vote, VoteRequest,
+    VoteResponse,
+};
+use crate::state_machine::adapter::SharedAdapter;
+use crate::ticker::tests::{Nothing, until};
+use crate::vocabulary::{GroupId, HostId, LogCommand, NodeId};
+use crate::wal::WalDone;
+
+const LEADER: LeaderId = LeaderId { term: 1, node_id: 3 };
+/// No lease ends by itself, and the clock begins no campaign.
+const NEVER: Duration = Duration::from_hours(1);
+
+fn id(index: u64) -> LogId {
+    LogId::new(LEADER, index)
+}
+
+fn append(index: u64, payload: <TypeConfig as openraft::RaftTypeConfig>::Payload) -> AppendRequest {
+    let (vote, previous) = (Vote::new_committed(1, 3), index.checked_sub(1).map(id));
+    let entries = vec![Entry { log_id: id(index), payload }];
+    AppendRequest { vote, prev_log_id: previous, leader_commit: previous, entries }
+}
+
+fn command(index: u64) -> AppendRequest {
+    append(index, EntryPayload::Normal(LogCommand::default().into()))
+}
+
+fn candidate_with(index: u64) -> VoteRequest {
+    VoteRequest::new(Vote::new(2, 2), Some(id(index)))
+}
+
+struct Follower {
+    host: RaftHost,
+    group: Group,
+    /// Past the gate.
+    raft: Raft<TypeConfig, SharedAdapter>,
+    _dir: TempDir,
+}
+
+impl Follower {
+    /// Its core knows entry 0, and only its log has entry 1.
+    async fn start() -> Self {
+        let _dir = tempfile::tempdir().expect("temporary directory");
+        let mut config = RaftConfig::new(_dir.path().to_owned(), HostId(1));
+        (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
+        (config.direct_entries, config.election_max) = (48, NEVER);
+        config.level = ClusterLevel::new(Level::DIRECT_APPENDS);
+        let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
+        let (raft, parts) =
+            host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
+        let group = host.0.enter(GroupId(1), NodeId(1), raft.clone(), parts);
+
+        let members = Membership::new_with_defaults(vec![[1, 2, 3].into()], []);
+        let follower = Self { host, group, raft, _dir };
+        // A leader's first append is an interruption itself.
+        let first = append(0, EntryPayload::Membership(members));
+        follower.accept(first.clone()).await;
+        follower.accept(first).await;
+        follower.append_directly(1).expect("is admitted").await.expect("is told").expect("syncs");
+        assert_eq!(follower.raft.metrics().borrow_watched().last_log_index, Some(0));
+        follower
+    }
+
+    async fn accept(&self, append: AppendRequest) {
+        let member = &self.group.member;
+        let begun = member.promise.append_begins(crate::follower_lease::Lease::Half);
+        assert_eq!(member.replica.append(append).await, Ok(AppendEntriesResponse::Success));
+        member.promise.accepted(LEADER, true, begun);
+    }
+
+    fn append_directly(&self, index: u64) -> Option<oneshot::Receiver<std::io::Result<()>>> {
+        let (done, synced) = oneshot::channel();
+        let direct = self.group.member.replica.gate().admit(&command(index), || true)?;
+        direct.write(command(index), move |outcome| drop(done.send(outcome)));
+        Some(synced)
+    }
+}
+
+#[tokio::test]
+async fn a_vote_comes_after_the_catch_up_which_renews_no_lease() {
+    for (candidate_has, is_granted) in [(0, false), (1, true)] {
+        let follower = Follower::start().await;
+        let answer = follower.group.member.replica.vote(candidate_with(candidate_has)).await;
+        assert_eq!(answer.expect("is answered").vote_granted, is_granted);
+
+        assert!(follower.group.member.replica.gate().has_ended_lease(LEADER));
+        assert!(follower.append_directly(2).is_none(), "the core must accept the leader again");
+        follower.host.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_campaign_comes_after_the_catch_up() {
+    let follower = Follower::start().await;
+    follower.group.member.replica.elect(false).await;
+    assert!(follower.append_directly(2).is_none());
+
+    until("it stands", &follower.group, |group| group.status().role == Role::Candidate).await;
+    assert_eq!(follower.raft.metrics().borrow_watched().last_log_index, Some(1));
+    follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_accepted_append_ends_a_campaign() {
+    let follower = Follower::start().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let socket = listener.local_addr().expect("is bound");
+    follower
+        .host
+        .set_addresses([(HostId(2), crate::Address { socket, store: String::new() })].into());
+    follower.group.member.replica.elect(true).await;
+
+    let (stream, _) = listener.accept().await.expect("it connects");
+    let greeting = spline_wire::accept(stream, &Identity::default(), Level::FIRST, NEVER).await;
+    let (peer, mut requests): (FrameSender, _) = greeting.expect("greets");
+    let mut next = async |is_wanted: fn(&Request) -> bool| loop {
+        let frame = requests.next().await.expect("sound").expect("open");
+        let number = frame.request;
+        if is_wanted(&Request::from_frame(frame).expect("readable").1) {
+            break number;
+        }
+    };
+    let number = next(|request| matches!(request, Request::PreVote(_))).await;
+
+    follower.accept(command(2)).await;
+    follower.append_directly(3).expect("is admitted");
+    let granted = VoteResponse { vote: Vote::new(2, 1), vote_granted: true, last_log_id: None };
+    peer.send(Reply::Voted(granted).into_frame(number, peer.level())).await.expect("is open");
+
+    // It greets its peers each second, long after it has read the grant.
+    next(|request| matches!(request, Request::Heartbeats(..))).await;
+    let state = follower.raft.with_raft_state(|state| state.server_state).await;
+    assert_eq!(state, Ok(ServerState::Follower));
+    follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_core_that_votes_without_the_catch_up_stops_the_replica() {
+    let follower = Follower::start().await;
+    let forced = VoteRequest { leadership_transfer: true, ..candidate_with(0) };
+    follower.raft.vote(forced).await.expect_err("the vote is not given");
+
+    assert!(follower.group.stopped().await.contains("has not heard of an entry"));
+    assert_eq!(follower.group.member.log.vote().map(|vote| vote.leader_id), Some(LEADER));
+    follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_core_acknowledges_an_entry_of_a_catch_up_only_after_its_sync() {
+    let follower = Follower::start().await;
+
+    // The thread that writes the log stands still in this callback.
+    let (entered, has_entered) = oneshot::channel();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let stall = move |_| _ = (entered.send(()), released.recv());
+    follower.host.0.wal.save_vote(GroupId(2), "vote".into(), WalDone::call(stall));
+    has_entered.await.expect("is synced");
+
+    follower.append_directly(2).expect("is admitted");
+    let mut repeated = follower.group.member.replica.append(command(2));
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut repeated).await;
+    drop(release);
+    assert!(early.is_err(), "nothing was written yet");
+
+    assert_eq!(repeated.await, Ok(AppendEntriesResponse::Success));
+    assert_eq!(follower.group.member.log.durable(), Some(id(2)));
+    until("it applies", &follower.group, |group| group.applied() == Some(1)).await;
+    follower.host.shutdown().await;
+}
+
+/// A snapshot without data.
+struct Empty;
+
+impl crate::SnapshotSink for Empty {
+    fn begin(&mut self, _: bytes::Bytes) -> BoxFuture<'_, std::io::Result<Vec<u32>>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn write(&mut self, _: u32, _: bytes::Bytes) -> BoxFuture<'static, std::io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn finish(self: Box<Self>) -> BoxFuture<'static, std::io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_comes_after_the_catch_up() {
+    let follower = Follower::start().await;
+    let (vote, last_membership) = {
+        let raft = follower.group.member.raft.borrow_watched();
+        (Vote::new_committed(2, 2), (*raft.membership_config).clone())
+    };
+    let last_log_id = Some(LogId::new(vote.leader_id, 1));
+    let meta = SnapshotMeta { last_log_id, last_membership };
+
+    assert_eq!(follower.group.member.replica.install(vote, meta, Box::new(Empty)).await, Ok(vote));
+    until("it has the snapshot", &follower.group, |it| it.member.log.last() == last_log_id).await;
+    follower.host.shutdown().await;
+}
