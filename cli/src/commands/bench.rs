@@ -19,7 +19,7 @@ use clap::ValueEnum;
 use limit::Limit;
 use serde::Serialize;
 use spline_admin::MdsClient;
-use spline_admin::volumes::{Attributes, SnapshotDisposal};
+use spline_admin::volumes::{Attributes, Filter, Session, SnapshotDisposal};
 use spline_client::VolumeWriter;
 use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, ByteSize, PoolName, VolumeName};
@@ -35,6 +35,8 @@ const SECONDS_MAX: u32 = 3600;
 const REPORTS_WAIT: Duration = Duration::from_secs(10);
 /// and how often it asks.
 const REPORTS_PAUSE: Duration = Duration::from_millis(500);
+/// What follows the prefix in the name of a scratch volume.
+const STEM: &str = "bench-";
 /// How the holder of a session begins if it is this command.
 const HOLDER: &str = "bench:";
 
@@ -129,7 +131,7 @@ impl Bench {
             ))
         );
 
-        value::new_volume(&format!("{prefix}bench-{}", unique())).map_err(|why| {
+        value::new_volume(&format!("{prefix}{STEM}{}", unique())).map_err(|why| {
             WrongUsage(format!("--prefix can not begin a volume's name, {why}: prefix={prefix:?}"))
                 .into()
         })
@@ -145,13 +147,17 @@ async fn in_session(
     interrupt: &mut Interrupt,
 ) -> anyhow::Result<Report> {
     let pool = cluster.mds.get(name).await?.pool;
-    ensure_room(&cluster.mds, &pool, args.size).await?;
     let watch = Watch::of_pool(&cluster.mds, &pool).await?;
 
     let (writer, _) = cluster.open_writer(name, HOLDER).await?;
     // So that no guest is refused for the space that this takes.
     let writer = writer.with_priority(SpacePriority::Background);
-    let measured = interrupt.or(Box::pin(measure(&watch, &writer, name, args, output))).await;
+    let measuring = async {
+        // With the session open, so that runs which begin together see each other.
+        ensure_room(&cluster.mds, &pool, args.size).await?;
+        measure(&watch, &writer, name, args, output).await
+    };
+    let measured = interrupt.or(Box::pin(measuring)).await;
     if let Some(Err(fault)) = interrupt.or(writer.close()).await {
         output.warn(&format!("can not close the scratch volume: {fault}"));
     }
@@ -182,6 +188,7 @@ async fn measure(
 /// A wrong size must not fill the pool. Mirrors and moves would pause, and older chunkservers would
 /// refuse guests.
 async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Result<()> {
+    let unwritten = unwritten_scratch_bytes(mds, pool).await?.max(size.0);
     let asked_until = Instant::now() + REPORTS_WAIT;
     let (found, fits) = loop {
         let pools = match mds.pools().await {
@@ -189,7 +196,7 @@ async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Res
             listed => listed?,
         };
         let Some(found) = pools.into_iter().find(|it| it.name == pool) else { return Ok(()) };
-        let fits = size.0 <= found.available_bytes / 2;
+        let fits = unwritten <= found.available_bytes / 2;
         if fits || found.complete {
             break (found, fits);
         }
@@ -203,11 +210,24 @@ async fn ensure_room(mds: &MdsClient, pool: &str, size: ByteSize) -> anyhow::Res
 
     ensure!(
         fits,
-        "the scratch volume may take half of what is available in its pool; choose a smaller \
-         --size, see spline df: size={size} available={} pool={pool}",
+        "scratch volumes may take half of what is available in their pool; choose a smaller \
+         --size, see spline df: size={size} other_runs={} available={} pool={pool}",
+        ByteSize(unwritten - size.0),
         ByteSize(found.available_bytes)
     );
     Ok(())
+}
+
+/// What all runs in `pool` have still to fill, as far as this caller may see them.
+async fn unwritten_scratch_bytes(mds: &MdsClient, pool: &str) -> anyhow::Result<u64> {
+    let volumes = match mds.list(&Filter { search: STEM.to_owned(), ..Filter::default() }).await {
+        Err(spline_admin::Error::Unsupported { .. }) => return Ok(0),
+        listed => listed?,
+    };
+
+    let is_held = |session: &Session| session.gateway.starts_with(HOLDER);
+    let running = volumes.iter().filter(|it| it.pool == pool && it.session.iter().any(is_held));
+    Ok(running.map(|it| it.size_bytes.saturating_sub(it.bytes_stored)).sum())
 }
 
 async fn row(
