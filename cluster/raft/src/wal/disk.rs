@@ -21,8 +21,10 @@ use spline_process::resource_shortage::Shortage;
 use super::format::SECTOR;
 use super::interface::WalError;
 
-/// Bytes per write while a new file is filled with zeros.
+/// Bytes per write while a new file is filled with zeros,
 const ZERO_CHUNK: usize = 1 << 20;
+/// and while nobody waits for the file. Syncs of the log queue behind each write.
+const SHORT_ZERO_CHUNK: usize = 64 << 10;
 /// Locked while the directory is open.
 const LOCK_FILE: &str = "lock";
 /// Written and removed when the directory is opened, to find out whether direct IO is possible.
@@ -35,8 +37,13 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a file of `bytes` zeros. The file and its name are durable when this returns. After
-    /// an error nothing is left behind.
-    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
+    /// an error nothing is left behind. It spares the disk for as long as `is_awaited` says no.
+    fn create(
+        &self,
+        name: &str,
+        bytes: u64,
+        is_awaited: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>>;
     /// Deletes a file. The deletion may not be durable yet.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
@@ -162,7 +169,12 @@ impl Disk for Directory {
         Ok(Arc::new(DirectoryFile { file: Arc::new(file), bytes }))
     }
 
-    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(
+        &self,
+        name: &str,
+        bytes: u64,
+        is_awaited: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         // Refused early, because otherwise the new file would take the last free space from others
         // for a moment, only to fail.
         let disk = statvfs(&self.path)?;
@@ -171,7 +183,7 @@ impl Disk for Directory {
         }
         let path = self.path.join(name);
         let file = self.options().create_new(true).open(&path)?;
-        let filled = fill(&file, bytes).and_then(|()| sync_directory(&self.path));
+        let filled = fill(&file, bytes, is_awaited).and_then(|()| sync_directory(&self.path));
         if let Err(error) = filled {
             let _ = std::fs::remove_file(&path);
             return Err(error);
@@ -186,7 +198,7 @@ impl Disk for Directory {
 
 /// Allocates the file and writes zeros. Later writes then change no filesystem metadata, so that a
 /// sync need not wait for the filesystem's journal.
-fn fill(file: &File, bytes: u64) -> io::Result<()> {
+fn fill(file: &File, bytes: u64, is_awaited: &dyn Fn() -> bool) -> io::Result<()> {
     match fallocate(file, FallocateFlags::empty(), 0, bytes.cast_signed()) {
         // In memory there is no journal, and the zeros would be most of the work of a start.
         Ok(()) if fstatfs(file).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) => {
@@ -195,11 +207,15 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
         Ok(()) | Err(Errno::EOPNOTSUPP) => {}
         Err(error) => return Err(error.into()),
     }
+    write_zeros(file, bytes, is_awaited)
+}
 
+fn write_zeros(file: &File, bytes: u64, is_awaited: &dyn Fn() -> bool) -> io::Result<()> {
     let zeros = AlignedBuffer::zeroed(ZERO_CHUNK);
     let mut offset = 0;
     while offset < bytes {
-        let length = (bytes - offset).min(ZERO_CHUNK as u64);
+        let longest = if is_awaited() { ZERO_CHUNK } else { SHORT_ZERO_CHUNK };
+        let length = (bytes - offset).min(longest as u64);
         file.write_all_at(&zeros.as_ref()[..length as usize], offset)?;
         offset += length;
     }
@@ -232,5 +248,22 @@ impl DiskFile for DirectoryFile {
         offset: u64,
     ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(queue.write_urgent(&self.file, offset, bytes.freeze()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn zeros_are_written_in_short_steps_until_the_file_is_awaited() {
+        let (file, steps) = (tempfile::tempfile().expect("temporary file"), Cell::new(0));
+        let is_awaited = || steps.replace(steps.get() + 1) >= 3;
+        let bytes = (3 * SHORT_ZERO_CHUNK + ZERO_CHUNK + SECTOR) as u64;
+
+        write_zeros(&file, bytes, &is_awaited).expect("writes");
+        assert_eq!((steps.get(), file.metadata().expect("exists").len()), (5, bytes));
     }
 }

@@ -156,8 +156,12 @@ impl SegmentPreparer {
     /// file is smaller.
     fn create_file(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut bytes = self.shared.config.segment_bytes;
+        let is_awaited = || {
+            let state = self.shared.lock();
+            state.closing || state.segments.ready.is_empty()
+        };
         loop {
-            match self.disk.create(name, bytes) {
+            match self.disk.create(name, bytes, &is_awaited) {
                 Err(error)
                     if is_full(&error)
                         && self.shared.is_stuck()

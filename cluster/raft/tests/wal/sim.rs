@@ -145,7 +145,12 @@ impl Disk for SimDisk {
         Ok(Arc::new(SimFile { disk: self.clone(), name: name.to_owned(), bytes }))
     }
 
-    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(
+        &self,
+        name: &str,
+        bytes: u64,
+        _: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let mut power = self.0.lock();
         if power.image.len() >= power.room {
             return Err(io::ErrorKind::StorageFull.into());

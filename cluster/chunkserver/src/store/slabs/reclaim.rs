@@ -29,6 +29,7 @@ impl Slabs {
     }
 
     /// Gives space back to the filesystem, unless `wanted` bytes are free. Returns whether it did.
+    /// A slab goes in one step here: on a disk that is this full, no slab can be made meanwhile.
     pub(super) fn make_room(&self, wanted: u64) -> bool {
         let free = available(&self.dir).unwrap_or(u64::MAX);
         free < wanted
