@@ -7,6 +7,7 @@
 use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
@@ -207,7 +208,7 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
 }
 
 /// Has the core commit what this replica has committed without it. That needs a quorum. Returns
-/// the last index that the core has committed, if it is still behind after a while.
+/// the last index that the core has committed, if it stays behind.
 async fn core_commit(member: &Member) -> Option<u64> {
     member.direct.close();
     let (mut raft, committed) = (member.raft.clone(), member.direct.committed());
@@ -216,7 +217,10 @@ async fn core_commit(member: &Member) -> Option<u64> {
         }
     };
 
-    tokio::time::timeout(member.timing.election_min, caught_up).await.err()?;
+    // Other groups may be waiting for their turn to make a checkpoint.
+    let may_catch_up = member.leads() && member.has_unsaved();
+    let limit = if may_catch_up { member.timing.election_min } else { Duration::ZERO };
+    tokio::time::timeout(limit, caught_up).await.err()?;
     Some(member.raft.borrow_watched().local_committed.map_or(0, |id| id.index))
 }
 

@@ -9,13 +9,14 @@
 //! entries of its own term, and chooses their contents before anybody can see them. A follower is
 //! one whose core reads its messages late, in unchanged order.
 //!
-//! `core_knows_the_log`: when the core votes, campaigns or truncates, it knows each entry of the
-//! log, and the log has each entry that the core knows. `filled_once`: a reserved id gets one
+//! `core_knows_the_log`: when the core judges a vote, campaigns or truncates, it knows each entry
+//! of the log. Before a vote is saved, the log has each entry that the core knows. `filled_once`: a reserved id gets one
 //! content, in order, before a peer or a reader sees it.
 
 pub(crate) mod gate;
 pub(crate) mod leader;
 pub(crate) mod log;
+pub(crate) mod obstacle;
 mod pipeline;
 pub(crate) mod rules;
 

@@ -128,7 +128,7 @@ impl HostState {
 
 /// The parts of a running replica that are outside openraft.
 pub(crate) struct Parts {
-    leader: LeaderParts,
+    pub(crate) leader: LeaderParts,
     receivers: Arc<Receivers>,
     promise: Arc<Promise>,
     /// Closes when the state machine has ended.

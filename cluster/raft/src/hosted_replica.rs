@@ -157,7 +157,7 @@ impl Member {
 
     /// Whether this replica leads and was accepted by a majority within the last lease. openraft
     /// has such a check before it votes, but does not know of heartbeats.
-    fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         let raft = self.raft.borrow_watched();
         raft.state == ServerState::Leader
             && self.quorum_heard(&raft).is_some_and(|heard| heard.elapsed() < self.timing.lease)
@@ -175,7 +175,12 @@ impl Member {
         let last = self.log.last();
         let held = last.and_then(|last| self.held_commit()?.at_heartbeat(leader, committed, last));
         let known = in_core.max(held).map_or(0, |id| id.index + 1);
-        if known < committed || !self.promise.heartbeat(leader, lease, || self.log.vote()) {
+        if known < committed {
+            // A second follower lacks entries at most heartbeats, and must still apply the rest.
+            self.commit_held();
+            return false;
+        }
+        if !self.promise.heartbeat(leader, lease, || self.log.vote()) {
             return false;
         }
 
@@ -372,7 +377,8 @@ impl Member {
 
     /// Whether anything was applied since the last checkpoint.
     pub(crate) fn has_unsaved(&self) -> bool {
-        self.applied() > self.raft.borrow_watched().snapshot.map(|id| id.index)
+        let in_core = self.raft.borrow_watched().snapshot.map(|id| id.index);
+        self.applied() > in_core.max(self.log.checkpoint())
     }
 
     pub(crate) fn state(&self) -> ServerState {

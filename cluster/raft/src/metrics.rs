@@ -7,6 +7,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
 
+use crate::direct::obstacle::Obstacle;
+
 declare_metrics! {
     /// Counters of one host; incremented from any task.
     #[derive(Debug)]
@@ -43,9 +45,12 @@ declare_metrics! {
             => "entries_filled", "Entries that a leader wrote to log ids that it had reserved";
         pub(crate) entries_left_blank: Counter
             => "entries_left_blank", "Reserved log ids that were not used";
-        pub(crate) direct_obstacles: Family<[(&'static str, &'static str); 1], Counter>
+        direct_obstacles: Family<[(&'static str, &'static str); 1], Counter>
             => "direct_obstacles",
             "Times that a leader had to leave its entries to openraft's core, by the obstacle";
+        /// Its series for each kind.
+        pub(crate) obstacles: [Counter; Obstacle::ALL.len()]
+            = Obstacle::ALL.map(|it| direct_obstacles.get_or_create_owned(&[("kind", it.label())]));
         pub(crate) entries_sent: Counter => "entries_sent", "Log entries sent to followers";
         pub(crate) elections: Counter
             => "elections", "Elections this host asked for, pre-votes included";

@@ -162,4 +162,4 @@ async fn execute(member: &Arc<Member>, request: Request) -> Reply {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,8 +1,8 @@
-//! Lets a follower's appends go straight to its log, and tells the core of them before any other
-//! request enters it.
+//! Lets a follower's appends go straight to its log, and tells the core of them before a
+//! request enters it that depends on the log.
 //!
-//! `receiver` asks for the direct way. `openraft_instance` passes each request through here that
-//! depends on the log. A *catch-up* is one append with all entries that the core has not heard of;
+//! `receiver` asks for the direct way. `openraft_instance` passes those requests through
+//! here. A *catch-up* is one append with all entries that the core has not heard of;
 //! the core's queue keeps it ahead of what follows.
 
 use std::io;

@@ -15,13 +15,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use spline_process::clock::Moment;
 use tokio::sync::oneshot;
 
-use super::pipeline::{Obstacle, Pipeline};
+use super::obstacle::Obstacle;
+use super::pipeline::Pipeline;
 use super::rules::{Reservation, Synced};
 use crate::codec::message::To;
 use crate::log_store::is_large;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{LeaderId, Outcome, Proposal, Proposed, proposer};
-use crate::proposal_quota::{EntryCommand, EntryKind};
+use crate::proposal_quota::{ENTRY_COST, EntryCommand, EntryKind};
 use crate::vocabulary::NodeId;
 pub(crate) use replication::LeaderParts;
 use replication::{Ending, Replication};
@@ -31,6 +32,8 @@ use replication::{Ending, Replication};
 const ROW_DIVISOR: u64 = 6;
 /// More ids are asked for when this part of a reservation is left.
 const REST_DIVISOR: u64 = 3;
+/// A reservation has the free ids of at most so many requests.
+const REQUESTS_HELD: u64 = 2;
 /// A pause of this length ends a row.
 const ROW_PAUSE: Duration = Duration::from_millis(500);
 /// How long all entries go through the core after an obstacle.
@@ -138,7 +141,7 @@ impl DirectLeader {
     /// log.
     fn open(&self) -> Option<Replication> {
         let LeaderParts { group, node, log, acks, peers, raft, .. } = &*self.parts;
-        let (leader, voters) = {
+        let (leader, voters, applied) = {
             let raft = raft.borrow_watched();
             let members = &raft.membership_config;
             let [voters] = &members.membership().get_joint_config()[..] else { return None };
@@ -153,7 +156,7 @@ impl DirectLeader {
             let mut others = voters.iter().map(|voter| NodeId(*voter)).filter(|it| it != node);
             let own = Synced { node: *node, last: log.store().durable()? };
             let voters = [own, synced(others.next()?)?, synced(others.next()?)?];
-            others.next().is_none().then_some((raft.vote.leader_id, voters))?
+            others.next().is_none().then_some((raft.vote.leader_id, voters, raft.last_applied?))?
         };
 
         let last = log.store().last()?;
@@ -168,7 +171,9 @@ impl DirectLeader {
 
         let reservation = Reservation::new(leader, voters, last)?;
         let tally = reservation.tally();
-        log.open(reservation).then(|| Replication::new(Arc::clone(&self.parts), tally, followers))
+        let room = log.store().admit(REQUESTS_HELD * self.parts.setting.entries * ENTRY_COST)?;
+        let is_open = log.open(reservation, applied.index, room);
+        is_open.then(|| Replication::new(Arc::clone(&self.parts), tally, followers))
     }
 
     /// Asks the core for more ids if few are left.
@@ -227,7 +232,7 @@ impl DirectLeader {
 
     fn close(&mut self, ending: Ending) {
         if let Ending::Obstacle(obstacle) = ending {
-            self.parts.metrics.direct_obstacles.get_or_create(&[("kind", obstacle.label())]).inc();
+            self.parts.metrics.obstacles[obstacle as usize].inc();
             self.paused_until = Moment::now() + OBSTACLE_PAUSE;
         }
         (self.replication, self.request, self.row) = (None, IdRequest::Answered, 0);

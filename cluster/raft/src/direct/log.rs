@@ -1,8 +1,8 @@
 //! The log as openraft's core sees it: the [`LogStore`], without the entries that a follower has
 //! not told its core of, and with the ids that a leader has reserved.
 //!
-//! Whatever else the core does to the log first closes the reservation, which fills the free ids
-//! with blank entries. That waits for neither disk nor network. If the core acts while it lacks
+//! A vote, a truncation or a further entry of the core first closes the reservation, which fills
+//! the free ids with blank entries. That waits for neither disk nor network. If the core acts while it lacks
 //! entries of the log, the replica stops: `core_knows_the_log`.
 
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use super::rules::{Reservation, Synced, Tally};
 use crate::log_store::{LogStore, READ_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::openraft_types::{Entry, LogId, Proposed, Proposer, TypeConfig, Vote};
-use crate::proposal_quota::{ENTRY_COST, EntryCommand, EntryKind};
+use crate::proposal_quota::{EntryCommand, EntryKind};
 use crate::wal::AdmissionPermit;
 
 /// Clones share it; readers are clones.
@@ -46,6 +46,10 @@ struct Shared {
 struct State {
     reservation: Option<Reservation>,
     parts: VecDeque<ReservedPart>,
+    /// For the blank entries that may close it.
+    room: Option<AdmissionPermit>,
+    /// The index of the last entry that was no command, such as a change of members.
+    last_special: Option<u64>,
     /// The callers of filled entries that are not applied yet.
     proposers: VecDeque<WaitingProposer>,
     /// The last entry that this replica has committed without its core.
@@ -60,8 +64,6 @@ struct ReservedPart {
     last: u64,
     /// Told when the last of them is filled and synced.
     callback: IOFlushed<TypeConfig>,
-    /// For the blank entries that may fill them.
-    _room: AdmissionPermit,
 }
 
 struct WaitingProposer {
@@ -137,17 +139,23 @@ impl DirectLog {
         is_free.then_some(LogEnd { log: self, state })
     }
 
-    /// From now on, the placeholders that the core appends go to `reservation`. Returns false if
-    /// the replica has stopped, or has voted for another leader.
-    pub(crate) fn open(&self, reservation: Reservation) -> bool {
+    /// From now on, the placeholders that the core appends go to `reservation`. Its voters are
+    /// those that the core had after it had applied the entry `applied`. Returns false if they or
+    /// the leader may have changed since, or if the replica has stopped.
+    pub(crate) fn open(
+        &self,
+        reservation: Reservation,
+        applied: u64,
+        room: AdmissionPermit,
+    ) -> bool {
         let mut state = self.shared.state.lock();
-        let leader = reservation.tally().leader;
-        if state.is_stopped || self.store.vote().is_none_or(|vote| vote.leader_id != leader) {
+        let leads = self.store.vote().is_some_and(|it| it.leader_id == reservation.tally().leader);
+        if state.is_stopped || !leads || state.last_special > Some(applied) {
             return false;
         }
 
         self.close_in(&mut state);
-        state.reservation = Some(reservation);
+        (state.reservation, state.room) = (Some(reservation), Some(room));
         true
     }
 
@@ -207,31 +215,31 @@ impl DirectLog {
 
         let blank =
             |index| Entry { log_id: LogId::new(leader, index), payload: EntryPayload::Blank };
+        let room = Arc::new(state.room.take());
         for part in state.parts.drain(..) {
             let blanks = (free.start..=part.last).map(blank);
             free.start = part.last + 1;
+            let room = Arc::clone(&room);
             self.store.write(blanks, move |outcome| {
-                let ReservedPart { callback, _room, .. } = part;
-                callback.io_completed(outcome);
+                drop(room);
+                part.callback.io_completed(outcome);
             });
         }
         self.shared.readable.notify_waiters();
         self.shared.changed.notify_one();
     }
-
-    /// Adds placeholders to the reservation. Returns the room for them, unless that is impossible.
-    fn reserve(&self, state: &mut State, entries: &[Entry]) -> Option<AdmissionPermit> {
-        let reservation = state.reservation.as_mut()?;
-        let (first, count) = (entries.first()?.log_id, entries.len() as u64);
-        let is_plain =
-            entries.iter().all(|it| is_placeholder(it) && it.log_id.leader_id == first.leader_id);
-
-        let room = is_plain.then(|| self.store.admit(count * ENTRY_COST))??;
-        reservation.extend(first, count).then_some(room)
-    }
 }
 
 impl State {
+    /// Adds `entries` to the reservation, if they are placeholders that continue it.
+    fn reserve(&mut self, entries: &[Entry]) -> bool {
+        let (Some(reservation), Some(first)) = (&mut self.reservation, entries.first()) else {
+            return false;
+        };
+        let fits = |it: &Entry| is_placeholder(it) && it.log_id.leader_id == first.log_id.leader_id;
+        entries.iter().all(fits) && reservation.extend(first.log_id, entries.len() as u64)
+    }
+
     fn ensure_core_knows_log(&self) -> io::Result<()> {
         let Some(unknown) = self.unknown else { return Ok(()) };
         Err(io::Error::other(format!(
@@ -321,15 +329,18 @@ impl RaftLogStorage<TypeConfig> for DirectLog {
         let mut entries = Vec::from_iter(entries);
         let last = entries.last().map_or(0, |entry| entry.log_id.index);
         let mut state = self.shared.state.lock();
-        if let Some(_room) = self.reserve(&mut state, &entries) {
-            state.parts.push_back(ReservedPart { last, callback, _room });
+        if state.reserve(&entries) {
+            state.parts.push_back(ReservedPart { last, callback });
             self.shared.changed.notify_one();
             return Ok(());
         }
 
-        // Proposals from before the request for ids need not close the reservation.
+        let special = entries.iter().rfind(|it| !matches!(it.payload, EntryPayload::Normal(_)));
+        state.last_special = special.map(|entry| entry.log_id.index).or(state.last_special);
+
+        // Commands from before the request for ids need not close the reservation.
         let has_ids = state.reservation.as_ref().is_some_and(Reservation::has_ids);
-        if has_ids || entries.iter().any(is_placeholder) {
+        if has_ids || special.is_some() || entries.iter().any(is_placeholder) {
             self.close_in(&mut state);
         }
         for entry in entries.iter_mut().filter(|entry| is_placeholder(entry)) {

@@ -11,39 +11,13 @@ use spline_process::clock::Moment;
 use spline_wire::Frame;
 use tokio::sync::mpsc;
 
+use super::obstacle::Obstacle;
 use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
 use crate::follower_lease::Lease;
 use crate::log_store::LogStore;
 use crate::network::append_stream::{WINDOW_BYTES, WINDOW_MESSAGES};
 use crate::network::peers::Link;
 use crate::openraft_types::{AppendRequest, LogId, Vote, command_bytes};
-
-/// Why a leader leaves its followers to the core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
-    /// The connection to a follower is broken or full.
-    Link,
-    /// A follower has not accepted an append.
-    Answer,
-    /// A follower lags behind.
-    Lag,
-    /// The lease has ended.
-    Lease,
-    /// The log has little room.
-    Room,
-}
-
-impl Obstacle {
-    pub(super) fn label(self) -> &'static str {
-        match self {
-            Self::Link => "link",
-            Self::Answer => "answer",
-            Self::Lag => "lag",
-            Self::Lease => "lease",
-            Self::Room => "room",
-        }
-    }
-}
 
 pub(super) struct Pipeline {
     pub(super) to: To,

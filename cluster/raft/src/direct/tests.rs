@@ -14,20 +14,24 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
+use super::rules::{Reservation, Synced};
 use crate::codec::message::{Reply, Request};
+use crate::follower_lease::Lease;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};
 use crate::openraft_types::{
     AppendRequest, Entry, LeaderId, LogId, Membership, SnapshotMeta, TypeConfig, Vote, VoteRequest,
     VoteResponse,
 };
-use crate::state_machine::adapter::SharedAdapter;
+use crate::receiver::dispatch;
+use crate::receiver::tests::connection;
+use crate::state_machine::adapter::{Applier, SharedAdapter};
 use crate::ticker::tests::{Nothing, until};
 use crate::vocabulary::{GroupId, HostId, LogCommand, NodeId};
 use crate::wal::WalDone;
 
 const LEADER: LeaderId = LeaderId { term: 1, node_id: 3 };
-/// No lease ends by itself, and the clock begins no campaign.
+/// No lease ends by itself.
 const NEVER: Duration = Duration::from_hours(1);
 
 fn id(index: u64) -> LogId {
@@ -53,6 +57,7 @@ struct Follower {
     group: Group,
     /// Past the gate.
     raft: Raft<TypeConfig, SharedAdapter>,
+    applier: Applier,
     _dir: TempDir,
 }
 
@@ -67,10 +72,11 @@ impl Follower {
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
         let (raft, parts) =
             host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
+        let applier = parts.leader.applier.clone();
         let group = host.0.enter(GroupId(1), NodeId(1), raft.clone(), parts);
 
         let members = Membership::new_with_defaults(vec![[1, 2, 3].into()], []);
-        let follower = Self { host, group, raft, _dir };
+        let follower = Self { host, group, raft, applier, _dir };
         // A leader's first append is an interruption itself.
         let first = append(0, EntryPayload::Membership(members));
         follower.accept(first.clone()).await;
@@ -81,10 +87,49 @@ impl Follower {
     }
 
     async fn accept(&self, append: AppendRequest) {
-        let member = &self.group.member;
-        let begun = member.promise.append_begins(crate::follower_lease::Lease::Half);
-        assert_eq!(member.replica.append(append).await, Ok(AppendEntriesResponse::Success));
-        member.promise.accepted(LEADER, true, begun);
+        let answer = self.group.member.replica.append(append).await;
+        assert_eq!(answer, Ok(AppendEntriesResponse::Success));
+    }
+
+    /// Stops the thread that writes the log, until the result is dropped.
+    async fn stall_log(&self) -> std::sync::mpsc::Sender<()> {
+        let (entered, has_entered) = oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let stall = move |_| _ = (entered.send(()), released.recv());
+        self.host.0.wal.save_vote(GroupId(2), "vote".into(), WalDone::call(stall));
+        has_entered.await.expect("is synced");
+        release
+    }
+
+    /// Opens a reservation as if this replica were the leader, and all voters had entry `last`.
+    fn open(&self, last: u64, applied: u64) -> bool {
+        let voters = [1, 2, 3].map(|node| Synced { node: NodeId(node), last: id(last) });
+        let reservation = Reservation::new(LEADER, voters, id(last)).expect("of its own term");
+        let room = self.group.member.log.admit(1).expect("there is room");
+        self.group.member.direct.open(reservation, applied, room)
+    }
+
+    /// As a deposed leader is left: its log ends with entry 3, it has committed and applied entry
+    /// 2, and its core only entry 1.
+    async fn apply_ahead_of_the_core(&self) {
+        self.accept(command(2)).await;
+        self.accept(AppendRequest { leader_commit: Some(id(1)), ..command(3) }).await;
+        until("the core applies", &self.group, |group| group.applied() == Some(1)).await;
+
+        assert!(self.open(2, 1));
+        self.group.member.direct.note(Synced { node: NodeId(1), last: id(2) }, 1);
+        assert!(self.applier.apply_up_to(2).await);
+    }
+
+    /// Installs the snapshot of a later leader, whose entry `index` is its own.
+    async fn install(&self, index: u64) {
+        let vote = Vote::new_committed(2, 2);
+        let last_membership = (*self.group.member.raft.borrow_watched().membership_config).clone();
+        let last_log_id = Some(LogId::new(vote.leader_id, index));
+        let meta = SnapshotMeta { last_log_id, last_membership };
+
+        assert_eq!(self.group.member.replica.install(vote, meta, Box::new(Empty)).await, Ok(vote));
+        until("it has the snapshot", &self.group, |it| it.member.log.last() == last_log_id).await;
     }
 
     fn append_directly(&self, index: u64) -> Option<oneshot::Receiver<std::io::Result<()>>> {
@@ -122,6 +167,10 @@ async fn a_campaign_comes_after_the_catch_up() {
 #[tokio::test]
 async fn an_accepted_append_ends_a_campaign() {
     let follower = Follower::start().await;
+    // With this promise, the clock begins no campaign of its own.
+    let promise = &follower.group.member.promise;
+    promise.accepted(LEADER, true, promise.append_begins(Lease::Half));
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let socket = listener.local_addr().expect("is bound");
     follower
@@ -167,13 +216,7 @@ async fn a_core_that_votes_without_the_catch_up_stops_the_replica() {
 #[tokio::test]
 async fn the_core_acknowledges_an_entry_of_a_catch_up_only_after_its_sync() {
     let follower = Follower::start().await;
-
-    // The thread that writes the log stands still in this callback.
-    let (entered, has_entered) = oneshot::channel();
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let stall = move |_| _ = (entered.send(()), released.recv());
-    follower.host.0.wal.save_vote(GroupId(2), "vote".into(), WalDone::call(stall));
-    has_entered.await.expect("is synced");
+    let release = follower.stall_log().await;
 
     follower.append_directly(2).expect("is admitted");
     let mut repeated = follower.group.member.replica.append(command(2));
@@ -207,14 +250,75 @@ impl crate::SnapshotSink for Empty {
 #[tokio::test]
 async fn a_snapshot_comes_after_the_catch_up() {
     let follower = Follower::start().await;
-    let (vote, last_membership) = {
-        let raft = follower.group.member.raft.borrow_watched();
-        (Vote::new_committed(2, 2), (*raft.membership_config).clone())
-    };
-    let last_log_id = Some(LogId::new(vote.leader_id, 1));
-    let meta = SnapshotMeta { last_log_id, last_membership };
+    follower.install(1).await;
+    follower.host.shutdown().await;
+}
 
-    assert_eq!(follower.group.member.replica.install(vote, meta, Box::new(Empty)).await, Ok(vote));
-    until("it has the snapshot", &follower.group, |it| it.member.log.last() == last_log_id).await;
+#[tokio::test]
+async fn without_the_lease_of_the_core_no_append_is_acknowledged_beside_a_vote() {
+    for has_core_lease in [true, false] {
+        let follower = Follower::start().await;
+        let member = &follower.group.member;
+        if !has_core_lease {
+            member.replica.pre_vote(candidate_with(0)).await.expect("is answered");
+        }
+
+        let (release, (replies, mut leader)) = (follower.stall_log().await, connection().await);
+        let request = Request::Append(append(2, EntryPayload::Blank), Lease::Half);
+        dispatch(member.clone(), request, 1, replies, &follower.host.0.request_quota);
+        assert!(member.promise.vote_begins(NodeId(2), None, false));
+        drop(release);
+
+        let reply = Reply::from_frame(leader.next().await.expect("sound").expect("open"));
+        assert_eq!(matches!(reply, Ok(Reply::Appended)), has_core_lease, "{reply:?}");
+        follower.host.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_members_closes_a_reservation_without_ids_and_lets_none_begin() {
+    let follower = Follower::start().await;
+    assert!(follower.open(1, 0));
+    follower.accept(command(2)).await;
+    assert!(follower.group.member.direct.free().is_some());
+
+    let joint = Membership::new_with_defaults(vec![[1, 2, 3].into(), [1, 3].into()], []);
+    follower.accept(append(3, EntryPayload::Membership(joint))).await;
+    assert!(follower.group.member.direct.free().is_none());
+    assert!(!follower.open(3, 2) && follower.open(3, 3));
+    follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_checkpoint_covers_all_that_is_applied_and_the_core_hears_of_its_own_part() {
+    let follower = Follower::start().await;
+    let member = &follower.group.member;
+    follower.apply_ahead_of_the_core().await;
+
+    follower.group.checkpoint().await.expect("it needs no peer");
+    assert_eq!(
+        (member.log.checkpoint(), member.raft.borrow_watched().snapshot),
+        (Some(2), Some(id(1)))
+    );
+    follower.group.save().await.expect("is repeated");
+    assert_eq!(member.metrics.checkpoints.get(), 2);
+
+    follower.accept(command(4)).await;
+    until("the core goes on", &follower.group, |group| group.applied() == Some(3)).await;
+    assert_eq!(member.metrics.applied.get(), 3, "none is applied twice");
+    follower.host.shutdown().await;
+}
+
+/// The log asserts that no applied entry is cut off, and that entries continue it.
+#[tokio::test]
+async fn a_snapshot_cuts_off_no_applied_entry_and_the_core_appends_nothing_before_its_purge() {
+    let follower = Follower::start().await;
+    follower.apply_ahead_of_the_core().await;
+    follower.install(3).await;
+
+    let (vote, mut next) = (Vote::new_committed(2, 2), command(4));
+    next.entries[0].log_id.leader_id = vote.leader_id;
+    let previous = Some(LogId::new(vote.leader_id, 3));
+    follower.accept(AppendRequest { vote, prev_log_id: previous, ..next }).await;
     follower.host.shutdown().await;
 }

@@ -135,6 +135,9 @@ struct Session<S> {
     /// As of the last message with entries.
     priority: Priority,
     deferred: Option<Deferred>,
+    /// What [`Session::skip_acknowledged`] has left of a message. Sending it may end the stream, so
+    /// openraft gets the answer for the skipped entries first.
+    rest: Option<AppendRequest>,
     positions: Positions,
     late: Option<LateAnswers>,
     /// A message without entries, and when it is sent if no entries come before.
@@ -181,6 +184,7 @@ where
         batching,
         priority: Priority::Equal,
         deferred: None,
+        rest: None,
         positions: Positions::default(),
         late: None,
         held: None,
@@ -215,6 +219,13 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                     tokio::time::sleep(REFUSED_PAUSE).await;
                 }
                 return Some(answer(first, reply));
+            }
+
+            if let Some(rest) = self.rest.take() {
+                if let Err(error) = self.accept(Some(rest)).await {
+                    return Some(Err(broken(error)));
+                }
+                continue;
             }
 
             let is_ending = self.input_ended;
@@ -281,7 +292,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
     }
 
     /// Answers the first entries of `append` that the peer has acknowledged past the core, and
-    /// removes them. Returns whether that leaves no entries.
+    /// removes them. Returns whether there were any.
     fn skip_acknowledged(&mut self, append: &mut AppendRequest) -> bool {
         let leader = append.vote.leader_id;
         let synced = self.acks.tally(leader).and_then(|tally| tally.synced_by(self.to.node));
@@ -303,7 +314,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
             may_be_late: false,
             reply: Some(Reply::Appended),
         });
-        append.entries.is_empty()
+        true
     }
 
     async fn accept(&mut self, mut request: Option<AppendRequest>) -> Result<(), String> {
@@ -311,6 +322,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
         self.positions.committed = self.positions.committed.max(committed);
 
         if request.as_mut().is_some_and(|request| self.skip_acknowledged(request)) {
+            self.rest = request.filter(|rest| !rest.entries.is_empty());
             return Ok(());
         }
 

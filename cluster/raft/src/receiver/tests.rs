@@ -21,7 +21,7 @@ async fn half(stream: DuplexStream) -> (FrameSender, FrameReceiver) {
 }
 
 /// A connection: where replies are sent, and where the peer would read them.
-async fn connection() -> (FrameSender, FrameReceiver) {
+pub(crate) async fn connection() -> (FrameSender, FrameReceiver) {
     let (ours, theirs) = tokio::io::duplex(4096);
     let ((replies, _), (_, peer)) = tokio::join!(half(ours), half(theirs));
     (replies, peer)

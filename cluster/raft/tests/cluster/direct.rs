@@ -140,7 +140,10 @@ fn a_transfer_and_a_change_of_members_close_the_reservation() {
     let (_dirs, mut nodes) = three_with(direct);
     until("the leadership is transferred", || {
         let at = open_reservation(&nodes);
-        nodes[at].run(nodes[at].group.transfer_leadership(nodes[(at + 1) % 3].id)).ok()
+        let (leading, obstacles) = (&nodes[at], nodes[at].count("direct_obstacles"));
+        leading.run(leading.group.transfer_leadership(nodes[(at + 1) % 3].id)).ok()?;
+        // Otherwise the transfer has waited until the leader noticed the end of its lease.
+        (leading.count("direct_obstacles") == obstacles).then_some(())
     });
 
     let spare = tempfile::tempdir().unwrap();
@@ -158,9 +161,8 @@ fn a_transfer_and_a_change_of_members_close_the_reservation() {
     until_all_have(&nodes, "new");
 }
 
-/// openraft is told of an older checkpoint than there is, and starts from the true one.
 #[test]
-fn a_checkpoint_covers_all_answered_writes_although_the_core_has_no_quorum() {
+fn a_checkpoint_covers_all_answered_writes_although_the_quorum_is_lost() {
     let (dirs, mut nodes) = three_with(direct);
     let at = open_reservation(&nodes);
     let writes = nodes[at].shared.writes(1);

@@ -94,13 +94,15 @@ impl Node {
         Ok(u64::from_le_bytes(answer.as_ref().try_into().unwrap()))
     }
 
-    /// Reads a counter of this host.
+    /// Reads a counter of this host, with all its labels.
     pub(crate) fn count(&self, name: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.metrics).unwrap();
-        let value =
-            text.lines().find_map(|line| line.strip_prefix(&format!("spline_raft_{name}_total ")));
-        value.unwrap_or_else(|| panic!("no counter {name}")).parse().unwrap()
+        assert!(text.contains(&format!("# TYPE spline_raft_{name} counter")), "no counter {name}");
+
+        let series = format!("spline_raft_{name}_total");
+        let lines = text.lines().filter(|line| line.starts_with(&series));
+        lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     }
 
     pub(crate) fn role(&self) -> Role {

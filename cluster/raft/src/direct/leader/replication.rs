@@ -15,7 +15,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::direct::Setting;
 use crate::direct::log::DirectLog;
-use crate::direct::pipeline::{Obstacle, Pipeline, SentAppend};
+use crate::direct::obstacle::Obstacle;
+use crate::direct::pipeline::{Pipeline, SentAppend};
 use crate::direct::rules::{Synced, Tally};
 use crate::log_store::is_large;
 use crate::metrics::Metrics;

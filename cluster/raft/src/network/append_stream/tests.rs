@@ -10,6 +10,7 @@ use tokio::io::{duplex, split};
 
 use super::*;
 use crate::codec::message::Request;
+use crate::direct::rules::{Synced, Tally};
 use crate::network::reachability::Reachability;
 use crate::network::second_follower::Deferrals;
 use crate::openraft_types::{Membership, StoredMembership, Vote};
@@ -35,6 +36,8 @@ struct Peer {
     sender: FrameSender,
     receiver: FrameReceiver,
     answers: BoxStream<'static, Answer>,
+    acks: Arc<Acks>,
+    link: Arc<Link>,
     begun: Instant,
 }
 
@@ -63,8 +66,17 @@ impl Peer {
             Some((input.recv().await?, input))
         }));
         let to = To { group: GroupId(7), node: NodeId(2) };
-        let answers = run(to, Arc::default(), link, metrics, batching, input);
-        Peer { requests, sender, receiver, answers: Box::pin(answers), begun: Instant::now() }
+        let acks = Arc::<Acks>::default();
+        let answers = run(to, acks.clone(), link.clone(), metrics, batching, input);
+        Peer {
+            requests,
+            sender,
+            receiver,
+            answers: Box::pin(answers),
+            acks,
+            link,
+            begun: Instant::now(),
+        }
     }
 
     fn give(&self, request: AppendRequest) {
@@ -252,4 +264,17 @@ async fn a_second_follower_gets_what_has_gathered_as_one_message() {
     let indexes = Vec::from_iter(got.entries.iter().map(|entry| entry.log_id.index));
     assert_eq!((indexes, got.leader_commit.map(|id| id.index)), (vec![5, 6, 7, 8], Some(7)));
     assert!(waited >= WAIT && waited <= WAIT + 2 * TICK, "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_that_passed_by_the_core_are_answered_even_if_the_rest_can_not_be_sent() {
+    let mut peer = Peer::start().await;
+    let last = LogId::new(LEADER, 6);
+    let voters = [1, 2, 3].map(|node| Synced { node: NodeId(node), last });
+    peer.acks.publish(Tally { leader: LEADER, voters, filled: None });
+    peer.link.fail();
+
+    peer.give(append(3, 4..9));
+    assert!(matches!(peer.answers.next().await, Some(Ok(Ok(has))) if has == Some(last)));
+    assert!(matches!(peer.answers.next().await, Some(Err(_))));
 }
