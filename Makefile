@@ -326,7 +326,7 @@ upgrade: $(if $(RELEASED_FILES),root) released test-programs
 broken: root toolchain system-tools
 	CARGO=$(CARGO) tests/broken-builds $(BREAKS)
 
-bench: TOOLS += perf:linux-perf fincore:util-linux-extra ceph-mds:ceph-mds ceph-fuse:ceph-fuse \
+bench: TOOLS += valgrind:valgrind perf:linux-perf fincore:util-linux-extra ceph-mds:ceph-mds ceph-fuse:ceph-fuse \
 	mfsmaster:moosefs-master mfschunkserver:moosefs-chunkserver mfsmount:moosefs-client
 bench: toolchain system-tools
 	$(CARGO) build --release $(ALL) $(addprefix --bin ,$(BINARIES) spline-bench)

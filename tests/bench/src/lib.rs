@@ -19,6 +19,7 @@
 //! [`files`] compares shared file systems, and [`many_files`] measures a large one.
 
 pub mod builds;
+mod callgrind;
 pub mod ceph;
 pub mod cpu;
 pub mod disk_baseline;

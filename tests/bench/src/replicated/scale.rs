@@ -7,6 +7,7 @@
 use super::volumes::Volumes;
 use super::{LONE_READS, LONE_WRITES, fill};
 use crate::builds::Build;
+use crate::callgrind::Callgrind;
 use crate::fio::{self, Job, Length, Workload};
 use crate::{cpu, kernel_counters, report};
 use spline_harness::Cluster;
@@ -22,8 +23,12 @@ const VOLUME_CHUNKS: usize = 3;
 const VOLUMES_PER_THREE_DISKS: usize = 4;
 /// Requests per second of each volume. Two processors can serve that for the largest cluster.
 const VOLUME_RATE: u32 = 15;
+/// The same while instructions are counted, which slows the servers down.
+const COUNTED_RATE: u32 = 5;
 /// Time for the checkpoints that follow the filling.
 const SETTLING: Duration = Duration::from_secs(5);
+
+const WORKLOADS: [&Workload; 2] = [&LONE_READS, &LONE_WRITES];
 
 /// Work of all chunkservers together.
 #[derive(Clone, Copy)]
@@ -65,10 +70,11 @@ pub fn section(build: &Build, seconds: u32) -> anyhow::Result<String> {
          Each has its default number of copysets, and {disk_rate} requests of 4 KiB a second for \
          each disk, at random times. So few requests share almost no work. Counts are of all \
          chunkservers, less their work at rest; the scrub is slowed to 1 MiB/s. Messages are \
-         requests of the gateway and of peers; each has an answer.\n\n"
+         requests of the gateway and of peers; each has an answer. Instructions are those outside the \
+         kernel, counted by callgrind in a second run at a third of the rate.\n\n"
     );
     text += &report::head(
-        "| chunkservers, copysets | cost of | CPU µs | system calls | messages | syncs |",
+        "| chunkservers, copysets | cost of | CPU µs | system calls | messages | syncs | 1,000 instructions |",
     );
     for count in CHUNKSERVERS {
         eprintln!("measuring {count} chunkservers");
@@ -91,17 +97,55 @@ fn rows(build: &Build, disks: usize, seconds: u32) -> anyhow::Result<String> {
         Ok(())
     };
     let (idle, ()) = per_second(cluster, rest)?;
-    let mut text =
-        format!("| {name} | a second of an idle disk | {} |\n", idle.cells(disks as f64));
-
-    let pace = [format!("--rate_iops={VOLUME_RATE}"), "--rate_process=poisson".into()];
-    let paced = |Job(arguments)| Job([arguments, pace.to_vec()].concat());
-    let jobs = Vec::from_iter(volumes.jobs().into_iter().map(paced));
-    for (what, workload) in [("a read", &LONE_READS), ("a write", &LONE_WRITES)] {
+    let mut cells = vec![idle.cells(disks as f64)];
+    let jobs = paced(&volumes, VOLUME_RATE);
+    for workload in WORKLOADS {
         let (work, rate) = loaded(cluster, &jobs, workload, span, seconds)?;
-        writeln!(text, "| {name} | {what} | {} |", work.with(idle, |a, b| a - b).cells(rate))?;
+        cells.push(work.with(idle, |a, b| a - b).cells(rate));
+    }
+
+    let instructions = instructions(build, &mut volumes, span, seconds)?;
+    let subjects = ["a second of an idle disk", "a read", "a write"];
+    let mut text = String::new();
+    for ((what, cells), count) in subjects.iter().zip(cells).zip(instructions) {
+        writeln!(text, "| {name} | {what} | {cells} | {:.0} |", count / 1e3)?;
     }
     Ok(text)
+}
+
+/// The jobs of all volumes, each with so many requests a second.
+fn paced(volumes: &Volumes, rate: u32) -> Vec<Job> {
+    let pace = [format!("--rate_iops={rate}"), "--rate_process=poisson".into()];
+    let paced = |Job(arguments)| Job([arguments, pace.to_vec()].concat());
+    volumes.jobs().into_iter().map(paced).collect()
+}
+
+/// Those of a second of an idle disk, and of one request of each workload.
+fn instructions(
+    build: &Build,
+    volumes: &mut Volumes,
+    span: u64,
+    seconds: u32,
+) -> anyhow::Result<Vec<f64>> {
+    let counter = Callgrind::start(&mut volumes.cluster, &build.program("spline-chunkserver")?)?;
+    volumes.cluster.run("cluster balance --leaders")?;
+    let jobs = paced(volumes, COUNTED_RATE);
+    let run = |workload| fio::run_jobs(&jobs, workload, span, Length::Seconds(seconds));
+    // The first requests load maps and find the leaders.
+    WORKLOADS.into_iter().try_for_each(|workload| run(workload).map(drop))?;
+    std::thread::sleep(SETTLING);
+
+    counter.take()?;
+    let begun = Instant::now();
+    std::thread::sleep(Duration::from_secs(seconds.into()));
+    let idle = counter.take()? / begun.elapsed().as_secs_f64();
+
+    let mut counts = vec![idle / volumes.cluster.chunkservers.len() as f64];
+    for workload in WORKLOADS {
+        let (begun, requests) = (Instant::now(), run(workload)?.requests);
+        counts.push((counter.take()? - idle * begun.elapsed().as_secs_f64()) / requests);
+    }
+    Ok(counts)
 }
 
 /// Returns the work and the requests of one second.
