@@ -13,9 +13,8 @@ use futures_util::FutureExt;
 use openraft::Raft;
 use spline_types::lock::Mutex;
 
-use super::Setting;
-use super::log::{DirectLog, LogEnd};
-use super::rules::{Following, Interruptions};
+use crate::direct_log::{DirectLog, LogEnd};
+use crate::direct_rules::{Following, Interruptions, Setting};
 use crate::log_store::is_large;
 use crate::openraft_types::{AppendRequest, LeaderId, TransferRequest, TypeConfig, Vote};
 use crate::state_machine::adapter::SharedAdapter;
@@ -117,7 +116,8 @@ impl Gate {
     }
 
     /// The core takes a catch-up for a sign of life, and would then refuse to vote or campaign for
-    /// the time of a lease. It ends that lease if it hears of a transfer, here to the leader itself.
+    /// the time of a lease. It ends that lease if it hears of a transfer, here to the leader
+    /// itself.
     fn end_lease(&self, vote: Vote) {
         let raft = self.raft.clone();
         let transfer = TransferRequest::new(vote, vote.leader_id.node_id, None);
@@ -165,3 +165,6 @@ impl Drop for Pass<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

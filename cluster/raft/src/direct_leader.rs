@@ -4,6 +4,7 @@
 //! reservation, and [`replication`] sends and commits what is filled. At any obstacle the
 //! reservation is closed, and the core goes on from there.
 
+mod pipeline;
 mod replication;
 
 use std::pin::pin;
@@ -15,15 +16,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 use spline_process::clock::Moment;
 use tokio::sync::oneshot;
 
-use super::obstacle::Obstacle;
-use super::pipeline::Pipeline;
-use super::rules::{Reservation, Synced};
 use crate::codec::message::To;
+use crate::direct_rules::{Reservation, Synced};
+use crate::error::Obstacle;
 use crate::log_store::is_large;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::{LeaderId, Outcome, Proposal, Proposed, proposer};
 use crate::proposal_quota::{ENTRY_COST, EntryCommand, EntryKind};
 use crate::vocabulary::NodeId;
+use pipeline::Pipeline;
 pub(crate) use replication::LeaderParts;
 use replication::{Ending, Replication};
 

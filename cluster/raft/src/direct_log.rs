@@ -2,8 +2,8 @@
 //! not told its core of, and with the ids that a leader has reserved.
 //!
 //! A vote, a truncation or a further entry of the core first closes the reservation, which fills
-//! the free ids with blank entries. That waits for neither disk nor network. If the core acts while it lacks
-//! entries of the log, the replica stops: `core_knows_the_log`.
+//! the free ids with blank entries. That waits for neither disk nor network. If the core acts while
+//! it lacks entries of the log, the replica stops: `core_knows_the_log`.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -17,7 +17,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use spline_types::lock::Mutex;
 use tokio::sync::Notify;
 
-use super::rules::{Reservation, Synced, Tally};
+use crate::direct_rules::{Reservation, Synced, Tally};
 use crate::log_store::{LogStore, READ_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::openraft_types::{Entry, LogId, Proposed, Proposer, TypeConfig, Vote};
@@ -72,7 +72,7 @@ struct WaitingProposer {
 }
 
 /// What a reservation has reached.
-pub(crate) struct Standing {
+pub(crate) struct ReservationStatus {
     pub(crate) tally: Tally,
     /// See [`Reservation::committed`].
     pub(crate) committed: Option<RangeInclusive<u64>>,
@@ -166,7 +166,7 @@ impl DirectLog {
 
     /// Counts what a voter has synced, and wakes the core's streams if they can read so many
     /// `entries`. `None` if the reservation is closed: then the core commits the rest.
-    pub(crate) fn note(&self, synced: Synced, entries: u64) -> Option<Standing> {
+    pub(crate) fn note(&self, synced: Synced, entries: u64) -> Option<ReservationStatus> {
         let mut state = self.shared.state.lock();
         let reservation = state.reservation.as_mut()?;
         reservation.note(synced);
@@ -174,9 +174,10 @@ impl DirectLog {
             self.shared.readable.notify_waiters();
         }
 
-        let standing = Standing { tally: reservation.tally(), committed: reservation.committed() };
-        state.committed = state.committed.max(Some(standing.tally.committed()));
-        Some(standing)
+        let status =
+            ReservationStatus { tally: reservation.tally(), committed: reservation.committed() };
+        state.committed = state.committed.max(Some(status.tally.committed()));
+        Some(status)
     }
 
     /// Returns when the reservation may have changed, or the log has synced a filled entry.

@@ -27,7 +27,7 @@
 //! silent gets the whole time (see `ticker`). The core's own lease is the half. It can not protect
 //! a whole one, so an append that asks for that is not acknowledged if any vote or campaign may
 //! have followed it in the core. The same holds for all appends of a leader for which the core
-//! keeps no lease any more (see `direct::gate`).
+//! keeps no lease any more (see `direct_gate`).
 //!
 //! A restart forgets all of this. If the disk says that the replica follows a leader, it therefore
 //! starts as if it had heard from that leader just now. The leader itself may be elected again at

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 
 use crate::blob_store::BlobStore;
 use crate::codec::message::{ENTRIES_MAX, Request, To};
-use crate::direct;
+use crate::direct_rules;
 use crate::error::RaftError;
 use crate::follower_lease::Lease;
 use crate::group::Group;
@@ -206,7 +206,7 @@ impl RaftHost {
                 checkpoint_log_bytes: config.checkpoint_log_bytes,
                 is_batching: config.is_batching,
                 deferrals,
-                direct: direct::Setting {
+                direct: direct_rules::Setting {
                     entries: config.direct_entries,
                     level: config.level.clone(),
                 },

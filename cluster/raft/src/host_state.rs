@@ -20,10 +20,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::checkpoints::{Purge, checkpoint};
-use crate::direct;
-use crate::direct::gate::Gate;
-use crate::direct::leader::LeaderParts;
-use crate::direct::log::DirectLog;
+use crate::direct_gate::Gate;
+use crate::direct_leader::LeaderParts;
+use crate::direct_log::DirectLog;
+use crate::direct_rules;
 use crate::error::RaftError;
 use crate::follower_lease::Promise;
 use crate::group::Group;
@@ -63,7 +63,7 @@ pub(crate) struct HostState {
     pub(crate) is_batching: bool,
     /// `None` if both followers get each entry at once.
     pub(crate) deferrals: Option<Arc<Deferrals>>,
-    pub(crate) direct: direct::Setting,
+    pub(crate) direct: direct_rules::Setting,
     pub(crate) wal: Wal,
     pub(crate) level: ClusterLevel,
     pub(crate) peers: Arc<Peers>,

@@ -18,7 +18,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use tokio::sync::{Notify, mpsc};
 
-use crate::direct::log::DirectLog;
+use crate::direct_log::DirectLog;
 use crate::follower_lease::{Lease, Promise};
 use crate::host_health::HostHealth;
 use crate::inbound_snapshot::Inbound;

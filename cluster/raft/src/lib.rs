@@ -8,7 +8,8 @@
 //! `proposal_rounds` (and `entry_bundle`) → `openraft_instance` → openraft → `log_store` → [`wal`]
 //! here, and `network` to the followers → openraft → `state_machine` → `group` again, with the
 //! answer. `openraft_instance` describes where openraft is entered and where it calls back. In a
-//! busy and healthy group, `direct` takes the entries past openraft.
+//! busy and healthy group, `direct_leader` and `direct_gate` take the entries past openraft, by the
+//! `direct_rules`; `direct_log` keeps the log in step.
 //!
 //! `host` is the user's handle of `host_state`, which owns a `hosted_replica` for each group.
 //! `receiver` (limited by `request_quota`) and `heartbeats` bring them the messages of peers.
@@ -26,7 +27,10 @@ mod blob;
 mod blob_store;
 mod checkpoints;
 mod codec;
-mod direct;
+mod direct_gate;
+mod direct_leader;
+mod direct_log;
+mod direct_rules;
 mod entry_bundle;
 mod error;
 mod follower_lease;

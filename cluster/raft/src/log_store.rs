@@ -1,7 +1,7 @@
 //! One group's log in the shared WAL.
 //!
 //! openraft appends, truncates, purges and reads entries and saves votes here, through
-//! `direct::log`; the state machine's adapter calls `wait_durable`. Knows the WAL and the encoding
+//! `direct_log`; the state machine's adapter calls `wait_durable`. Knows the WAL and the encoding
 //! of entries. Must never know what a command means.
 //!
 //! `log_before_chunk`: openraft passes a committed entry to `apply` as soon as the entry is
@@ -22,11 +22,13 @@ use openraft::EntryPayload;
 use spline_types::{ClusterLevel, Level};
 use tokio::sync::Notify;
 
+use crate::audit;
+use crate::codec;
 use crate::openraft_types::{Entry, LogId, Vote};
 use crate::proposal_quota::{EntryCommand, EntryKind, Permit};
 use crate::vocabulary::{GroupId, Hold, LogPosition};
 use crate::wal::{AdmissionPermit, GroupLog, Wal, WalDone, WalEntry};
-use crate::{audit, codec};
+
 use spline_process::clock::Moment;
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.

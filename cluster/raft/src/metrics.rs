@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use spline_process::metrics::declare_metrics;
 
-use crate::direct::obstacle::Obstacle;
+use crate::error::Obstacle;
 
 declare_metrics! {
     /// Counters of one host; incremented from any task.

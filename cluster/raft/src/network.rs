@@ -35,7 +35,7 @@ use openraft::network::{
 use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderResponse};
 
 use crate::codec::message::{Reply, Request, To};
-use crate::direct::log::DirectLog;
+use crate::direct_log::DirectLog;
 use crate::follower_lease::Promise;
 use crate::openraft_types::{
     AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,

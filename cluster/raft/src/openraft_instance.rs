@@ -1,8 +1,8 @@
 //! One running openraft instance behind a trait without type parameters. `host_state` creates the
 //! instance. All later calls enter openraft here.
 //!
-//! Called by `hosted_replica`, `group`, `proposal_rounds`, `receiver`, `ticker`. openraft
-//! calls back into this crate at four places: [`direct::log`](crate::direct::log) to write and read the
+//! Called by `hosted_replica`, `group`, `proposal_rounds`, `receiver`, `ticker`. openraft calls
+//! back into this crate at four places: [`direct_log`](crate::direct_log) to write and read the
 //! log, [`network`](crate::network) to reach the peers,
 //! [`state_machine::adapter`](crate::state_machine::adapter) to apply committed entries, and
 //! [`Proposer`] with the outcome of a proposal.
@@ -19,7 +19,7 @@ use openraft::impls::EmptyNode;
 use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
-use crate::direct::gate::Gate;
+use crate::direct_gate::Gate;
 use crate::error::RaftError;
 use crate::openraft_types::{
     AppendRequest, LeaderId, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest,

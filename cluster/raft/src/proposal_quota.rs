@@ -111,7 +111,7 @@ pub(crate) enum EntryKind {
     Command,
     /// An [`entry_bundle`](crate::entry_bundle) of several.
     Bundle,
-    /// It only reserves its log id, and is never logged or sent. See [`direct`](crate::direct).
+    /// It only reserves its log id, and is never logged or sent. See `direct_rules`.
     Placeholder,
 }
 

@@ -1,9 +1,9 @@
 //! Gathers proposals into rounds: those that arrive in one turn of the event loop.
 //!
-//! `group` sends every proposal through here, on its way to `direct` or to openraft. The small
-//! proposals of a round share one log record, one message to each peer, one commit and one set of
-//! wake-ups. No proposal waits for others: rounds grow by themselves when the thread is busy, and
-//! the log shares its syncs anyway. Must not know what a proposal means.
+//! `group` sends every proposal through here, on its way to `direct_leader` or to openraft. The
+//! small proposals of a round share one log record, one message to each peer, one commit and one
+//! set of wake-ups. No proposal waits for others: rounds grow by themselves when the thread is
+//! busy, and the log shares its syncs anyway. Must not know what a proposal means.
 //!
 //! `bounded`: a group's queue holds [`QUEUE`] proposals.
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use crate::direct::leader::{DirectLeader, LeaderParts};
+use crate::direct_leader::{DirectLeader, LeaderParts};
 use crate::entry_bundle;
 use crate::openraft_instance::Replica;
 use crate::openraft_types::Proposal;

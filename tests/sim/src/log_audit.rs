@@ -1,8 +1,8 @@
 //! Checks two invariants of Raft across the replicas of each copyset, by the events of the raft
 //! crate's `audit`. A guest sees the harm only if it reads the very block in time.
 //!
-//! `filled_once`: all replicas log the same content for one log id. `leader_has_all`: a leader's log
-//! has every entry that was applied under an earlier leader.
+//! `filled_once`: all replicas log the same content for one log id. `leader_has_all`: a leader's
+//! log has every entry that was applied under an earlier leader.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, HostId};

@@ -155,6 +155,13 @@ fn no_write_is_lost_while_second_followers_wait_for_batches() {
     reach_with(1..7, &["path.deferred_append", "path.overdue_commit", "path.replay"]);
 }
 
+/// Nor have these.
+#[test]
+fn no_write_is_lost_while_entries_pass_by_the_core() {
+    let counters = ["path.direct_append", "path.filled_entry", "path.obstacle.link", "path.replay"];
+    reach_with(1..13, &counters);
+}
+
 /// Nor have these, of which the first two are encrypted. Only their operator may evict a mount.
 #[test]
 fn mounts_of_an_encrypted_file_system_outlive_kills_and_the_run_repeats_exactly() {

@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-use super::rules::{Reservation, Synced};
 use crate::codec::message::{Reply, Request};
+use crate::direct_rules::{Reservation, Synced};
 use crate::follower_lease::Lease;
 use crate::group::{Group, Role};
 use crate::host::{RaftConfig, RaftHost};

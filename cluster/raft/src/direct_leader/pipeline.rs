@@ -11,8 +11,8 @@ use spline_process::clock::Moment;
 use spline_wire::Frame;
 use tokio::sync::mpsc;
 
-use super::obstacle::Obstacle;
 use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
+use crate::error::Obstacle;
 use crate::follower_lease::Lease;
 use crate::log_store::LogStore;
 use crate::network::append_stream::{WINDOW_BYTES, WINDOW_MESSAGES};

@@ -13,11 +13,10 @@ use spline_process::clock::Moment;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-use crate::direct::Setting;
-use crate::direct::log::DirectLog;
-use crate::direct::obstacle::Obstacle;
-use crate::direct::pipeline::{Pipeline, SentAppend};
-use crate::direct::rules::{Synced, Tally};
+use super::pipeline::{Pipeline, SentAppend};
+use crate::direct_log::DirectLog;
+use crate::direct_rules::{Setting, Synced, Tally};
+use crate::error::Obstacle;
 use crate::log_store::is_large;
 use crate::metrics::Metrics;
 use crate::network::acks::Acks;
@@ -217,11 +216,11 @@ impl Replication {
 
     /// Counts what a voter has synced. The core follows if all have `step` further entries.
     fn note(&mut self, synced: Synced, step: u64) -> Result<(), Ending> {
-        let standing = self.parts.log.note(synced, step).ok_or(Ending::Closed)?;
-        let before = std::mem::replace(&mut self.tally, standing.tally);
+        let status = self.parts.log.note(synced, step).ok_or(Ending::Closed)?;
+        let before = std::mem::replace(&mut self.tally, status.tally);
         self.parts.acks.publish(self.tally);
 
-        if let Some(committed) = standing.committed
+        if let Some(committed) = status.committed
             && self.tally.committed() > before.committed()
         {
             // That task ends early only if the replica stops.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use openraft::RaftMetrics;
 use tokio::sync::Notify;
 
-use crate::direct::rules::Tally;
+use crate::direct_rules::Tally;
 use crate::openraft_types::{LeaderId, LogId, TypeConfig};
 use crate::vocabulary::NodeId;
 use spline_process::clock::Moment;

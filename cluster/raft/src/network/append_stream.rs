@@ -12,7 +12,7 @@
 //! The stream of a [second follower](super::second_follower) defers small entries. It reads no more
 //! of them until it is released, and then sends all as one message.
 //!
-//! Entries that the peer has got past the core (see `direct`) are answered without a message.
+//! Entries that the peer has got past the core (see `direct_rules`) are answered without a message.
 //!
 //! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
 //! it gets a whole window of messages.

@@ -146,7 +146,8 @@ impl Followers {
         if first == one.host() { one } else { other }
     }
 
-    /// Returns `Some` if a stream of this `priority` shall keep `append` back, and all that follows.
+    /// Returns `Some` if a stream of this `priority` shall keep `append` back, and all that
+    /// follows.
     pub(crate) fn defer(&self, priority: Priority, append: &AppendRequest) -> Option<Release> {
         let Priority::Second { first, are_others_current: true } = priority else { return None };
         let raft = self.raft.get().filter(|_| small_bytes(append).is_some())?;

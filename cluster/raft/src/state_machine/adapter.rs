@@ -2,10 +2,9 @@
 //! answers go to the proposers, and openraft's snapshot build makes a checkpoint.
 //!
 //! openraft's state machine task calls this, and so does a leader that commits ahead of its core
-//! (see `direct`). They take turns, and the second skips what the first has applied. Checkpoints
-//! run beside them, one at a time.
-//! `log_before_chunk`: a batch changes files, and a checkpoint covers it, only after this replica's
-//! own log has it on disk.
+//! (see `direct_rules`). They take turns, and the second skips what the first has applied.
+//! Checkpoints run beside them, one at a time. `log_before_chunk`: a batch changes files, and a
+//! checkpoint covers it, only after this replica's own log has it on disk.
 
 use spline_types::lock::Mutex;
 use std::convert::Infallible;
@@ -23,7 +22,7 @@ use spline_types::Level;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::codec;
-use crate::direct::log::DirectLog;
+use crate::direct_log::DirectLog;
 use crate::entry_bundle;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;

@@ -10,7 +10,7 @@ use tokio::io::{duplex, split};
 
 use super::*;
 use crate::codec::message::Request;
-use crate::direct::rules::{Synced, Tally};
+use crate::direct_rules::{Synced, Tally};
 use crate::network::reachability::Reachability;
 use crate::network::second_follower::Deferrals;
 use crate::openraft_types::{Membership, StoredMembership, Vote};
