@@ -35,11 +35,13 @@ const ROW_DIVISOR: u64 = 6;
 const REST_DIVISOR: u64 = 3;
 /// A reservation has the free ids of at most so many requests.
 const REQUESTS_HELD: u64 = 2;
-/// A pause of this length ends a row.
-const ROW_PAUSE: Duration = Duration::from_millis(500);
+/// A pause of this length ends a row. The cores take a step at each heartbeat anyway, so slower
+/// proposals would gain nothing.
+const ROW_PAUSE: Duration = Duration::from_millis(100);
 /// How long all entries go through the core after an obstacle.
 const OBSTACLE_PAUSE: Duration = Duration::from_secs(1);
-/// Most entries that a voter may lack when a reservation begins. They may be sent twice.
+/// Most entries that a voter may lack when a reservation begins. They may be sent twice, so none
+/// may be large.
 const LAG_ENTRIES_MAX: u64 = 128;
 
 pub(crate) struct DirectLeader {
@@ -104,8 +106,8 @@ impl DirectLeader {
         if proposal.leader.is_some_and(|only| only != leader) {
             return Some(proposal);
         }
-        if let Err(obstacle) = replication.expect(&proposal.command) {
-            self.close(obstacle.into());
+        if let Err(ending) = replication.expect(&proposal.command) {
+            self.close(ending);
             return Some(proposal);
         }
 
@@ -161,7 +163,8 @@ impl DirectLeader {
         };
 
         let last = log.store().last()?;
-        if voters.iter().any(|voter| voter.last.index + LAG_ENTRIES_MAX < last.index) {
+        let least = voters.iter().map(|voter| voter.last.index).min()?;
+        if least + LAG_ENTRIES_MAX < last.index || log.store().last_large() > Some(least) {
             return None;
         }
         let pipeline = |Synced { node, last }| {

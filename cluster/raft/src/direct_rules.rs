@@ -19,12 +19,17 @@ use std::ops::{Range, RangeInclusive};
 use openraft::EntryPayload;
 use spline_types::{ClusterLevel, Level};
 
+use crate::entry_bundle;
 use crate::openraft_types::{AppendRequest, Entry, LeaderId, LogId, command_bytes};
+use crate::proposal_quota::EntryKind;
 use crate::vocabulary::NodeId;
 
 /// The core hears of entries when so many bytes have gathered, because they stay in memory until
 /// then.
 const BYTES: usize = 256 << 10;
+/// A follower's core also hears of them after so many commands. A client reads only from followers
+/// that have applied all but its last few hundred changes.
+const COMMANDS: u64 = 128;
 
 /// Whether and how a host's entries pass by the core.
 #[derive(Clone)]
@@ -54,6 +59,7 @@ pub(crate) struct Following {
     /// The next catch-up: entries that the log has, and the core has not heard of.
     catch_up: Option<AppendRequest>,
     bytes: usize,
+    commands: u64,
 }
 
 /// How many interruptions have ended.
@@ -90,18 +96,21 @@ impl Following {
         entries: u64,
     ) -> Option<AppendRequest> {
         self.bytes += append.entries.iter().map(command_bytes).sum::<usize>();
+        self.commands += append.entries.iter().map(commands).sum::<u64>();
         let empty = AppendRequest { entries: Vec::new(), ..append };
         let catch_up = self.catch_up.get_or_insert(empty);
         catch_up.entries.append(&mut append.entries);
         catch_up.leader_commit = catch_up.leader_commit.max(append.leader_commit);
 
-        let is_due = catch_up.entries.len() as u64 >= entries || self.bytes >= BYTES;
+        let is_due = catch_up.entries.len() as u64 >= entries
+            || self.bytes >= BYTES
+            || self.commands >= COMMANDS;
         is_due.then(|| self.take_catch_up()).flatten()
     }
 
     /// The append that must enter the core before any other request.
     pub(crate) fn take_catch_up(&mut self) -> Option<AppendRequest> {
-        self.bytes = 0;
+        (self.bytes, self.commands) = (0, 0);
         self.catch_up.take()
     }
 
@@ -126,6 +135,15 @@ impl Following {
         if self.interruptions == 0 && self.ended == before {
             self.leader = Some(leader);
         }
+    }
+}
+
+fn commands(entry: &Entry) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(it) if it.kind == EntryKind::Bundle => {
+            entry_bundle::count(&it.command)
+        }
+        _ => 1,
     }
 }
 

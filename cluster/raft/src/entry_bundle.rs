@@ -42,6 +42,11 @@ pub(crate) fn tie(commands: &[LogCommand]) -> LogCommand {
     LogCommand::new(Bytes::new(), out.freeze())
 }
 
+/// How many commands a bundle says that it has.
+pub(crate) fn count(bundle: &LogCommand) -> u64 {
+    Reader(&bundle.payload).u32("bundle count").map_or(0, u64::from)
+}
+
 /// Unties a bundle. The commands share its memory.
 ///
 /// # Errors

@@ -29,7 +29,7 @@ pub(crate) struct HeldCommit {
 }
 
 /// The last entry of an append whose commit followers must learn at once: a change of members, or
-/// a leader's first entry.
+/// a blank entry, such as a leader's first.
 pub(crate) fn last_urgent(append: &AppendRequest) -> Option<LogId> {
     let mut entries = append.entries.iter();
     entries.rfind(|entry| !matches!(entry.payload, EntryPayload::Normal(_))).map(|it| it.log_id)

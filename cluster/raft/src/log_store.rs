@@ -28,7 +28,6 @@ use crate::openraft_types::{Entry, LogId, Vote};
 use crate::proposal_quota::{EntryCommand, EntryKind, Permit};
 use crate::vocabulary::{GroupId, Hold, LogPosition};
 use crate::wal::{AdmissionPermit, GroupLog, Wal, WalDone, WalEntry};
-
 use spline_process::clock::Moment;
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.
@@ -292,6 +291,11 @@ impl LogStore {
     /// Whether an entry was read back that is not what was written.
     pub(crate) fn is_damaged(&self) -> bool {
         self.state().is_damaged
+    }
+
+    /// The index of the last large entry.
+    pub(crate) fn last_large(&self) -> Option<u64> {
+        self.state().large.map(|(index, _)| index)
     }
 
     /// Returns the last large entry if it should be purged now.

@@ -63,7 +63,7 @@ pub(crate) trait Replica: Send + Sync {
     fn heartbeat(&self) -> BoxFuture<'_, ()>;
     fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), RaftError>>;
     fn build_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// Makes a checkpoint of which openraft does not learn. It would make none without new entries.
+    /// Makes a checkpoint of which openraft does not learn. It has no newer position to learn.
     fn repeat_checkpoint(&self) -> BoxFuture<'_, Result<(), RaftError>>;
     fn purge(&self, index: u64) -> BoxFuture<'_, Result<(), RaftError>>;
     fn sink(&self) -> BoxFuture<'_, Result<io::Result<Box<dyn SnapshotSink>>, String>>;

@@ -67,7 +67,8 @@ impl Follower {
         let _dir = tempfile::tempdir().expect("temporary directory");
         let mut config = RaftConfig::new(_dir.path().to_owned(), HostId(1));
         (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
-        (config.direct_entries, config.election_max) = (48, NEVER);
+        config.is_batching = true;
+        (config.direct_entries, config.election_min, config.election_max) = (48, NEVER / 2, NEVER);
         config.level = ClusterLevel::new(Level::DIRECT_APPENDS);
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
         let (raft, parts) =
@@ -293,15 +294,19 @@ async fn a_change_of_members_closes_a_reservation_without_ids_and_lets_none_begi
 async fn a_checkpoint_covers_all_that_is_applied_and_the_core_hears_of_its_own_part() {
     let follower = Follower::start().await;
     let member = &follower.group.member;
-    follower.apply_ahead_of_the_core().await;
+    follower.accept(command(2)).await;
+    until("the core applies", &follower.group, |group| group.applied() == Some(1)).await;
+    follower.group.save().await.expect("saves");
 
+    // The core must make a checkpoint although it has applied nothing since its last.
+    follower.apply_ahead_of_the_core().await;
     follower.group.checkpoint().await.expect("it needs no peer");
     assert_eq!(
         (member.log.checkpoint(), member.raft.borrow_watched().snapshot),
         (Some(2), Some(id(1)))
     );
     follower.group.save().await.expect("is repeated");
-    assert_eq!(member.metrics.checkpoints.get(), 2);
+    assert_eq!(member.metrics.checkpoints.get(), 3);
 
     follower.accept(command(4)).await;
     until("the core goes on", &follower.group, |group| group.applied() == Some(3)).await;
@@ -320,5 +325,20 @@ async fn a_snapshot_cuts_off_no_applied_entry_and_the_core_appends_nothing_befor
     next.entries[0].log_id.leader_id = vote.leader_id;
     let previous = Some(LogId::new(vote.leader_id, 3));
     follower.accept(AppendRequest { vote, prev_log_id: previous, ..next }).await;
+    follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_follower_that_lacks_entries_refuses_a_heartbeat_and_applies_what_it_has() {
+    let follower = Follower::start().await;
+    let (member, (replies, _leader)) = (&follower.group.member, connection().await);
+    for index in [2, 3] {
+        let request = Request::Append(command(index), Lease::Half);
+        dispatch(member.clone(), request, index, replies.clone(), &follower.host.0.request_quota);
+    }
+    until("it has them", &follower.group, |it| it.member.log.durable() == Some(id(3))).await;
+
+    assert!(!member.hears(LEADER, Lease::Half, 9));
+    until("it applies", &follower.group, |group| group.applied() == Some(2)).await;
     follower.host.shutdown().await;
 }

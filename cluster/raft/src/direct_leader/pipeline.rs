@@ -45,6 +45,11 @@ impl Pipeline {
         Self { to, link, sent: synced, in_flight: VecDeque::new(), bytes: 0, replies, reply_to }
     }
 
+    /// Bytes that are not answered yet.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn lacks(&self, last: LogId) -> bool {
         self.sent < last
     }

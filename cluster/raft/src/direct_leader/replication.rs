@@ -32,6 +32,9 @@ use crate::vocabulary::{GroupId, NodeId};
 const IDLE_HEARTBEATS: u32 = 4;
 /// The core stands still while a follower does not answer, so that may last only so long.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// With more large data under way, the reservation is closed. openraft's streams can wait for room
+/// in their windows, and their cost does not matter beside that of the data.
+const LARGE_BYTES_MAX: usize = 2 << 20;
 
 /// What a leader needs of its replica and its host.
 pub(crate) struct LeaderParts {
@@ -70,7 +73,7 @@ impl LeaderParts {
 /// Why a reservation ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ending {
-    /// It is idle or used up, or somebody else has closed it.
+    /// It is idle, used up or no gain, or somebody else has closed it.
     Closed,
     Obstacle(Obstacle),
 }
@@ -83,6 +86,8 @@ pub(super) struct Replication {
     release: Option<Release>,
     /// Whether both followers get the next entries at once.
     is_urgent: bool,
+    /// Of the large entries that are not sent yet.
+    large_bytes: usize,
     /// To the task that applies.
     commits: mpsc::UnboundedSender<RangeInclusive<u64>>,
     heartbeats: Interval,
@@ -103,6 +108,7 @@ impl Replication {
             followers,
             release: None,
             is_urgent: false,
+            large_bytes: 0,
             commits,
             heartbeats,
             idle_heartbeats: 0,
@@ -114,10 +120,17 @@ impl Replication {
     }
 
     /// Notes that `command` is about to be filled in.
-    pub(super) fn expect(&mut self, command: &EntryCommand) -> Result<(), Obstacle> {
+    pub(super) fn expect(&mut self, command: &EntryCommand) -> Result<(), Ending> {
         self.idle_heartbeats = 0;
-        self.is_urgent |= is_large(command);
-        self.parts.ensure_healthy(self.tally.leader, &self.followers)
+        if is_large(command) {
+            self.is_urgent = true;
+            self.large_bytes += command.bytes();
+            let in_flight = self.followers.iter().map(Pipeline::bytes).max().unwrap_or(0);
+            if in_flight + self.large_bytes > LARGE_BYTES_MAX {
+                return Err(Ending::Closed);
+            }
+        }
+        Ok(self.parts.ensure_healthy(self.tally.leader, &self.followers)?)
     }
 
     /// Sends the filled entries to the first follower, and to the second unless it can wait.
@@ -131,6 +144,7 @@ impl Replication {
         self.send_to(first, last)?;
 
         let is_urgent = std::mem::take(&mut self.is_urgent);
+        self.large_bytes = 0;
         let second = 1 - first;
         if self.followers[second].lacks(last) && (is_urgent || !self.defer(second)) {
             self.send_to(second, last)?;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::openraft_types::Vote;
+use crate::proposal_quota::EntryCommand;
 use crate::vocabulary::LogCommand;
 
 const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };
@@ -79,6 +80,19 @@ fn a_catch_up_has_all_entries_and_the_newest_commit() {
     assert!(following.take_catch_up().is_none());
     assert!(following.appended(append(8..9, BYTES - 1), 3).is_none());
     assert!(following.appended(append(9..10, 1), 3).is_some());
+}
+
+#[test]
+fn many_tiny_commands_make_a_catch_up_due() {
+    let command = entry_bundle::tie(&vec![LogCommand::default(); COMMANDS as usize / 2]);
+    let bundle = EntryCommand { command, permit: None, kind: EntryKind::Bundle };
+    let mut following = following();
+    let are_due = [5, 6].map(|index| {
+        let mut append = append(index..index + 1, 0);
+        append.entries[0].payload = EntryPayload::Normal(bundle.clone());
+        following.appended(append, 48).is_some()
+    });
+    assert_eq!(are_due, [false, true]);
 }
 
 fn synced(node: u64, index: u64) -> Synced {

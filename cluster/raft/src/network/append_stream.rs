@@ -136,7 +136,7 @@ struct Session<S> {
     priority: Priority,
     deferred: Option<Deferred>,
     /// What [`Session::skip_acknowledged`] has left of a message. Sending it may end the stream, so
-    /// openraft gets the answer for the skipped entries first.
+    /// the answer for the skipped entries gets its turn first.
     rest: Option<AppendRequest>,
     positions: Positions,
     late: Option<LateAnswers>,

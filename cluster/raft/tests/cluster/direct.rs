@@ -17,7 +17,7 @@ const NEVER: Duration = Duration::from_hours(1);
 const A_WHILE: Duration = Duration::from_millis(300);
 const ENTRIES: u64 = 24;
 
-fn direct(config: &mut RaftConfig) {
+pub(crate) fn direct(config: &mut RaftConfig) {
     config.is_batching = true;
     config.second_follower_wait = Duration::from_millis(20);
     config.direct_entries = ENTRIES;
@@ -191,4 +191,21 @@ fn a_leader_whose_state_machine_fails_stops_and_makes_way() {
         write(&nodes, 1, "next");
         assert_eq!(nodes[leader(&nodes)].shared.value(2).unwrap(), "logged");
     }
+}
+
+#[test]
+fn large_writes_fill_a_reservation_or_close_it_and_are_no_obstacle() {
+    let (_dirs, nodes) = three_with(direct);
+    let large = "x".repeat(1 << 20);
+
+    // If the machine stalls, that is an obstacle. Then try again.
+    until("they pass", || {
+        let leading = &nodes[open_reservation(&nodes)];
+        let counts = || ["entries_filled", "direct_obstacles"].map(|name| leading.count(name));
+        let [filled, obstacles] = counts();
+        let writes = (0..12).map(|_| leading.group.propose(command(1, &large)));
+        leading.run(futures_util::future::try_join_all(writes)).ok()?;
+        (counts()[0] > filled && counts()[1] == obstacles).then_some(())
+    });
+    until_all_have(&nodes, &large);
 }

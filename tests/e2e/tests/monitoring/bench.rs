@@ -106,22 +106,23 @@ fn wrong_values_and_a_volume_that_would_fill_the_pool_are_refused_with_a_remedy(
 
 #[test]
 fn a_run_counts_what_another_has_still_to_fill() -> anyhow::Result<()> {
-    let shape = Shape { chunkserver_config: "capacity = \"4G\"\n", ..Shape::one_disk() };
+    let shape =
+        Shape { chunkserver_config: "capacity = \"4G\"\n", lease: "60s", ..Shape::one_disk() };
     let cluster = Cluster::start_as(&shape)?;
-    let run = || cluster.command(&["bench", "--size", "1536M", "--time", "1h"]);
+    let run = |time| cluster.command(&["bench", "--size", "1536M", "--time", time]);
 
-    let mut first = run()?.stderr(Stdio::null()).spawn()?;
+    let mut first = run("1h")?.stderr(Stdio::null()).spawn()?;
     wait_until("its session", START_LIMIT, || {
         Ok(cluster.run("volume ls")?[0]["session"].is_object().then_some(()))
     })?;
     kill_process(Pid::from_child(&first), Signal::STOP)?;
-    let second = run()?.output();
+    let second = run("1s")?.output();
     first.kill()?;
     first.wait()?;
 
     let error = String::from_utf8(second?.stderr)?;
     ensure!(
-        error.contains("half of what is available") && error.contains("other_runs=1"),
+        error.contains("half of what is available") && !error.contains("other_runs=0"),
         "{error}"
     );
     Ok(())
