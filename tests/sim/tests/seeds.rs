@@ -45,7 +45,7 @@ fn reach_with(seeds: impl IntoIterator<Item = u64>, counters: &[&str]) -> String
 /// `retry-overtaken`
 #[test]
 fn a_retried_write_does_not_undo_a_later_one() {
-    reach(157, &["path.abandoned_attempt", "step.Clone"]);
+    reach_with([157, 154, 155, 156], &["path.abandoned_attempt", "step.Clone"]);
 }
 
 /// `discards-keep-space`
