@@ -1,8 +1,8 @@
 //! How fast a host sends snapshots. All its transfers share the limits.
 //!
 //! Called by `snapshot::send`. Transfers never exceed the configured rate. While the host also
-//! serves clients, they take at most a third of the time: each item is followed by a pause twice as
-//! long as it took. A busy disk or network thus slows them down by itself, and they never stop.
+//! serves clients, they take at most half of the time: each item is followed by a pause as long as
+//! it took. A busy disk or network thus slows them down by itself, and they never stop.
 //! A transfer that paces proposals takes no pauses.
 
 use spline_types::lock::Mutex;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// Clients count as present for this long after their last request.
 const CLIENTS_FOR: Duration = Duration::from_secs(1);
 /// Transfers get this part of the time while there are clients.
-const TIME_SHARE: u32 = 3;
+const TIME_SHARE: u32 = 2;
 /// The most that one item counts. A receiver that hangs must not hold up transfers to others.
 const ITEM_TIME_MAX: Duration = Duration::from_millis(100);
 
@@ -81,14 +81,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_item_costs_its_bytes_or_three_times_its_time() {
+    fn an_item_costs_its_bytes_or_twice_its_time() {
         let throttle = Throttle::new(1000);
         let now = Instant::now();
         let items = [(500, 0), (500, 10), (1, 30), (1, 60_000), (1, 0), (1, 1)];
         let times = items.map(|(bytes, ms)| {
             (throttle.next_send_time(bytes, Duration::from_millis(ms), now) - now).as_millis()
         });
-        assert_eq!(times, [0, 500, 1000, 1090, 1002, 1390]);
+        assert_eq!(times, [0, 500, 1000, 1060, 1002, 1260]);
     }
 
     #[test]
