@@ -1,5 +1,6 @@
-//! Events at the level `trace` that tell what a replica logs and applies. The simulation checks
-//! Raft's invariants with them, across all replicas.
+//! Events at the level `trace` that tell what a replica logs and applies, and when its core takes
+//! over from direct appends. The simulation checks Raft's invariants with them, across all
+//! replicas, and times power cuts by them.
 
 use openraft::EntryPayload;
 use spline_wire::frame::crc32c;
@@ -27,4 +28,28 @@ pub(crate) fn applied(group: GroupId, answered: impl FnOnce() -> Option<LogPosit
     {
         tracing::trace!(group = group.0, term, node, index, "applied");
     }
+}
+
+/// Why a follower makes a catch-up, or a leader closes its reservation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Cause {
+    /// Enough entries have gathered on a follower.
+    Batch,
+    /// An append of its leader enters a follower's core.
+    Append,
+    /// Another request does.
+    Interruption,
+    Vote,
+    Truncation,
+    /// A leader's core appends an entry, or the next reservation begins.
+    Entry,
+    Checkpoint,
+    Transfer,
+    Stop,
+    /// The leader is idle, or has met an obstacle.
+    Leader,
+}
+
+pub(crate) fn core_takes_over(cause: Cause) {
+    tracing::trace!(?cause, "the core takes over");
 }

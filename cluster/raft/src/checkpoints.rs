@@ -12,6 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::Semaphore;
 
+use crate::audit::Cause;
 use crate::error::RaftError;
 use crate::hosted_replica::{CAUGHT_UP_ENTRIES, Member, poke};
 use crate::openraft_types::LogId;
@@ -210,7 +211,7 @@ pub(crate) async fn checkpoint(member: &Member, purge: Purge) -> Result<(), Raft
 /// Has the core commit what this replica has committed without it. That needs a quorum. Returns
 /// the last index that the core has committed, if it stays behind.
 async fn core_commit(member: &Member) -> Option<u64> {
-    member.direct.close();
+    member.direct.close(Cause::Checkpoint);
     let (mut raft, committed) = (member.raft.clone(), member.direct.committed());
     let caught_up = async {
         while raft.borrow_and_update().local_committed < committed && raft.changed().await.is_ok() {

@@ -13,6 +13,7 @@ use futures_util::FutureExt;
 use openraft::Raft;
 use spline_types::lock::Mutex;
 
+use crate::audit::{self, Cause};
 use crate::direct_log::{DirectLog, LogEnd};
 use crate::direct_rules::{Following, Interruptions, Setting};
 use crate::log_store::is_large;
@@ -85,7 +86,7 @@ impl Gate {
         }
 
         let following = &mut self.state.lock().following;
-        following.take_catch_up().into_iter().for_each(|append| self.catch_up(append));
+        following.take_catch_up().into_iter().for_each(|it| self.catch_up(it, Cause::Append));
         Pass { gate: self, before: Some(following.ended()) }
     }
 
@@ -98,7 +99,7 @@ impl Gate {
         if let Some(append) = state.following.take_catch_up() {
             let vote = append.vote;
             state.without_lease = Some(vote.leader_id);
-            self.catch_up(append);
+            self.catch_up(append, Cause::Interruption);
             self.end_lease(vote);
         }
         Pass { gate: self, before: None }
@@ -109,7 +110,8 @@ impl Gate {
         self.state.lock().without_lease == Some(leader)
     }
 
-    fn catch_up(&self, append: AppendRequest) {
+    fn catch_up(&self, append: AppendRequest, cause: Cause) {
+        audit::core_takes_over(cause);
         let raft = self.raft.clone();
         // If the core does not take it, the log stops the replica at the core's next change.
         enqueue(async move { drop(raft.append_entries(append).await) });
@@ -144,7 +146,7 @@ impl DirectAppend<'_> {
         let Self { gate, end, mut state } = self;
         end.append(&append.entries, done);
         if let Some(catch_up) = state.following.appended(append, gate.setting.entries) {
-            gate.catch_up(catch_up);
+            gate.catch_up(catch_up, Cause::Batch);
         }
     }
 }

@@ -106,14 +106,17 @@ impl DirectLeader {
         if proposal.leader.is_some_and(|only| only != leader) {
             return Some(proposal);
         }
-        if let Err(ending) = replication.expect(&proposal.command) {
+        if let Err(ending) = replication.admit(&proposal.command) {
             self.close(ending);
             return Some(proposal);
         }
 
         while self.replication.is_some() {
             self.reserve(leader).await;
-            if let Some(end) = self.parts.log.free_end() {
+            if let Some(replication) = &mut self.replication
+                && let Some(end) = self.parts.log.free_end()
+            {
+                replication.note_filled(&proposal.command);
                 end.fill(proposal.command, proposal.proposer);
                 return None;
             }

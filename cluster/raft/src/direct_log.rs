@@ -17,6 +17,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use spline_types::lock::Mutex;
 use tokio::sync::Notify;
 
+use crate::audit::{self, Cause};
 use crate::direct_rules::{Reservation, Synced, Tally};
 use crate::log_store::{LogStore, READ_BYTES_MAX};
 use crate::metrics::Metrics;
@@ -154,7 +155,7 @@ impl DirectLog {
             return false;
         }
 
-        self.close_in(&mut state);
+        self.close_in(&mut state, Cause::Entry);
         (state.reservation, state.room) = (Some(reservation), Some(room));
         true
     }
@@ -186,8 +187,8 @@ impl DirectLog {
     }
 
     /// Leaves all that is not committed yet to the core.
-    pub(crate) fn close(&self) {
-        self.close_in(&mut self.shared.state.lock());
+    pub(crate) fn close(&self, cause: Cause) {
+        self.close_in(&mut self.shared.state.lock(), cause);
     }
 
     /// After this, only the core changes the log.
@@ -195,7 +196,7 @@ impl DirectLog {
         let mut state = self.shared.state.lock();
         state.is_stopped = true;
         state.proposers.clear();
-        self.close_in(&mut state);
+        self.close_in(&mut state, Cause::Stop);
     }
 
     /// The last entry that this replica has committed without its core.
@@ -209,8 +210,9 @@ impl DirectLog {
         waiting.map(|waiting| waiting.proposer)
     }
 
-    fn close_in(&self, state: &mut State) {
+    fn close_in(&self, state: &mut State, cause: Cause) {
         let Some(reservation) = state.reservation.take() else { return };
+        audit::core_takes_over(cause);
         let (leader, mut free) = (reservation.tally().leader, reservation.free());
         self.shared.metrics.entries_left_blank.inc_by(free.end - free.start);
 
@@ -314,11 +316,11 @@ impl RaftLogStorage<TypeConfig> for DirectLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.shared.state.lock().ensure_core_knows_log()?;
-        self.close();
+        self.close(Cause::Vote);
         self.store.save_vote(vote).await?;
 
         // A leader may have opened one while the vote was not on disk. It has got no ids.
-        self.close();
+        self.close(Cause::Vote);
         Ok(())
     }
 
@@ -342,7 +344,7 @@ impl RaftLogStorage<TypeConfig> for DirectLog {
         // Commands from before the request for ids need not close the reservation.
         let has_ids = state.reservation.as_ref().is_some_and(Reservation::has_ids);
         if has_ids || special.is_some() || entries.iter().any(is_placeholder) {
-            self.close_in(&mut state);
+            self.close_in(&mut state, Cause::Entry);
         }
         for entry in entries.iter_mut().filter(|entry| is_placeholder(entry)) {
             self.shared.metrics.entries_left_blank.inc();
@@ -363,7 +365,7 @@ impl RaftLogStorage<TypeConfig> for DirectLog {
         let kept = {
             let mut state = self.shared.state.lock();
             state.ensure_core_knows_log()?;
-            self.close_in(&mut state);
+            self.close_in(&mut state, Cause::Truncation);
 
             // Before it installs a snapshot, the core cuts off all that it has not committed. What
             // is applied must stay until the snapshot replaces it.

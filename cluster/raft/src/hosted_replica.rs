@@ -332,12 +332,8 @@ impl Member {
             return Err(self.withheld());
         }
         if self.is_own_lease(candidate) {
-            let (newer, last) = {
-                let raft = self.raft.borrow_watched();
-                (request.vote > raft.vote, raft.last_log_index)
-            };
-            // This is only a forecast; the real vote compares the whole log position.
-            if newer && request.last_log_id.map(|id| id.index) >= last {
+            let is_newer = request.vote > self.raft.borrow_watched().vote;
+            if is_newer && request.last_log_id >= last {
                 return Ok(VoteResponse {
                     vote: request.vote,
                     vote_granted: true,

@@ -34,6 +34,7 @@ use openraft::network::{
 };
 use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderResponse};
 
+use crate::audit::Cause;
 use crate::codec::message::{Reply, Request, To};
 use crate::direct_log::DirectLog;
 use crate::follower_lease::Promise;
@@ -216,7 +217,7 @@ impl NetTransferLeader<TypeConfig> for Client {
         // regained leadership since it was asked.
         self.acks.begin_leader_transfer(request.from_leader().leader_id.term);
         // The new leader needs the whole log, and guests wait meanwhile.
-        self.log.iter().for_each(DirectLog::close);
+        self.log.iter().for_each(|log| log.close(Cause::Transfer));
         self.batching.followers.iter().for_each(|followers| followers.release());
         match self.call(Request::Transfer(request), option.hard_ttl()).await? {
             Reply::TransferTaken => Ok(Ok(())),

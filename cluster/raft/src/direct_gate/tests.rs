@@ -167,6 +167,12 @@ async fn a_campaign_comes_after_the_catch_up() {
 
 #[tokio::test]
 async fn an_accepted_append_ends_a_campaign() {
+    assert_eq!(state_after_a_granted_pre_vote(false).await, ServerState::Candidate);
+    assert_eq!(state_after_a_granted_pre_vote(true).await, ServerState::Follower);
+}
+
+/// With `has_appends`, the follower accepts appends before the grant arrives.
+async fn state_after_a_granted_pre_vote(has_appends: bool) -> ServerState {
     let follower = Follower::start().await;
     // With this promise, the clock begins no campaign of its own.
     let promise = &follower.group.member.promise;
@@ -191,16 +197,20 @@ async fn an_accepted_append_ends_a_campaign() {
     };
     let number = next(|request| matches!(request, Request::PreVote(_))).await;
 
-    follower.accept(command(2)).await;
-    follower.append_directly(3).expect("is admitted");
+    if has_appends {
+        follower.accept(command(2)).await;
+        follower.append_directly(3).expect("is admitted");
+    }
     let granted = VoteResponse { vote: Vote::new(2, 1), vote_granted: true, last_log_id: None };
     peer.send(Reply::Voted(granted).into_frame(number, peer.level())).await.expect("is open");
 
     // It greets its peers each second, long after it has read the grant.
-    next(|request| matches!(request, Request::Heartbeats(..))).await;
+    for _ in 0..2 {
+        next(|request| matches!(request, Request::Heartbeats(..) | Request::Vote(_))).await;
+    }
     let state = follower.raft.with_raft_state(|state| state.server_state).await;
-    assert_eq!(state, Ok(ServerState::Follower));
     follower.host.shutdown().await;
+    state.expect("runs")
 }
 
 #[tokio::test]
@@ -332,13 +342,26 @@ async fn a_snapshot_cuts_off_no_applied_entry_and_the_core_appends_nothing_befor
 async fn a_follower_that_lacks_entries_refuses_a_heartbeat_and_applies_what_it_has() {
     let follower = Follower::start().await;
     let (member, (replies, _leader)) = (&follower.group.member, connection().await);
+    member.promise.accepted(LEADER, true, member.promise.append_begins(Lease::Half));
     for index in [2, 3] {
         let request = Request::Append(command(index), Lease::Half);
         dispatch(member.clone(), request, index, replies.clone(), &follower.host.0.request_quota);
     }
     until("it has them", &follower.group, |it| it.member.log.durable() == Some(id(3))).await;
+    assert_eq!(member.metrics.appends_direct.get(), 2);
 
     assert!(!member.hears(LEADER, Lease::Half, 9));
     until("it applies", &follower.group, |group| group.applied() == Some(2)).await;
     follower.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_restarted_leader_gets_a_pre_vote_only_if_it_has_what_the_core_has_not_heard_of() {
+    for (last, is_granted) in [(0, false), (1, true)] {
+        let follower = Follower::start().await;
+        let request = VoteRequest::new(Vote::new(2, LEADER.node_id), Some(id(last)));
+        let answer = follower.group.member.pre_vote(request).await.expect("answers");
+        assert_eq!(answer.vote_granted, is_granted);
+        follower.host.shutdown().await;
+    }
 }

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::pipeline::{Pipeline, SentAppend};
+use crate::audit::Cause;
 use crate::direct_log::DirectLog;
 use crate::direct_rules::{Setting, Synced, Tally};
 use crate::error::Obstacle;
@@ -119,18 +120,24 @@ impl Replication {
         self.tally.leader
     }
 
-    /// Notes that `command` is about to be filled in.
-    pub(super) fn expect(&mut self, command: &EntryCommand) -> Result<(), Ending> {
-        self.idle_heartbeats = 0;
+    /// Fails if `command` must go through the core.
+    pub(super) fn admit(&self, command: &EntryCommand) -> Result<(), Ending> {
         if is_large(command) {
-            self.is_urgent = true;
-            self.large_bytes += command.bytes();
             let in_flight = self.followers.iter().map(Pipeline::bytes).max().unwrap_or(0);
-            if in_flight + self.large_bytes > LARGE_BYTES_MAX {
+            if in_flight + self.large_bytes + command.bytes() > LARGE_BYTES_MAX {
                 return Err(Ending::Closed);
             }
         }
         Ok(self.parts.ensure_healthy(self.tally.leader, &self.followers)?)
+    }
+
+    /// Notes that `command` gets its id now.
+    pub(super) fn note_filled(&mut self, command: &EntryCommand) {
+        self.idle_heartbeats = 0;
+        if is_large(command) {
+            self.is_urgent = true;
+            self.large_bytes += command.bytes();
+        }
     }
 
     /// Sends the filled entries to the first follower, and to the second unless it can wait.
@@ -246,7 +253,7 @@ impl Replication {
 
 impl Drop for Replication {
     fn drop(&mut self) {
-        self.parts.log.close();
+        self.parts.log.close(Cause::Leader);
         self.parts.acks.publish(Tally { filled: None, ..self.tally });
     }
 }

@@ -209,3 +209,18 @@ fn large_writes_fill_a_reservation_or_close_it_and_are_no_obstacle() {
     });
     until_all_have(&nodes, &large);
 }
+
+/// Both the core and the reservation would send it.
+#[test]
+fn no_reservation_begins_while_a_follower_lacks_a_large_entry() {
+    with_disks(NEVER, direct, |nodes, switches| {
+        switches[2].send_replace(true);
+        let filled = nodes[0].count("entries_filled");
+        nodes[0].propose(1, &"x".repeat(1 << 20)).expect("two have it");
+        (0..ENTRIES).for_each(|_| _ = nodes[0].propose(1, "small").expect("two have it"));
+        assert_eq!(nodes[0].count("entries_filled"), filled);
+
+        switches[2].send_replace(false);
+        open_reservation(nodes);
+    });
+}

@@ -50,7 +50,7 @@ impl Slabs {
     pub(super) fn delete_in_steps(&self, slab: &Slab) {
         let refusals = self.lock().refusals;
         for first in (slab.first..slab.first + slab.slots).step_by(FREED_AT_ONCE as usize) {
-            // The next start deletes it.
+            // The next start takes it into use again, like a slab whose slots were lent.
             if self.lock().stopping {
                 return;
             }
