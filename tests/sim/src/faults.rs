@@ -8,7 +8,7 @@ use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId};
 use crate::plan::{any, chance, draw, one_of, up_to};
-use crate::{coverage, slot_audit, trace};
+use crate::{coverage, slot_audit, takeovers, trace};
 use spline_types::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -244,6 +244,11 @@ impl Faults {
             let faults = Rc::clone(&faults);
             direct(move || faults.keep_injecting());
         }
+        if plan.cuts_power_at_takeovers() {
+            faults.threads.update(|threads| threads + 1);
+            let faults = Rc::clone(&faults);
+            direct(move || faults.keep_cutting_at_takeovers());
+        }
         faults
     }
 
@@ -278,7 +283,31 @@ impl Faults {
         self.threads.update(|threads| threads - 1);
     }
 
-    fn targets(&self, fault: Fault) -> Vec<&Node> {
+    /// Cuts the power once for each cause of a takeover, so that rare causes get their turn.
+    fn keep_cutting_at_takeovers(&self) {
+        let mut causes = BTreeSet::new();
+        while !self.is_ending.get() {
+            let Some(takeover) = takeovers::next(SHORT_TIME_MAX) else { continue };
+            let mut nodes = self.possible_targets(Fault::PowerCut);
+            nodes.retain(|node| node.host == takeover.host && node.role == Role::Chunkserver);
+            let [node] = nodes[..] else { continue };
+            if self.is_ending.get() || !causes.insert(takeover.cause.clone()) {
+                continue;
+            }
+
+            let (cause, part) = (takeover.cause, (node.machine, Part::Machine));
+            self.busy.borrow_mut().insert(part);
+            kernel::sleep(up_to(Duration::from_millis(one_of(&[0, 1, 5]))));
+            trace::event(format_args!("FAULT PowerCut of {} after a takeover: {cause}", node.name));
+            let has_run = self.hold_machines(Fault::PowerCut, &nodes, up_to(SHORT_TIME_MAX));
+            coverage::add(&format!("fault.cut_at_takeover.{cause}"), has_run.into());
+            self.busy.borrow_mut().remove(&part);
+            self.sleep(up_to(self.cluster.plan.fault_pause_max));
+        }
+        self.threads.update(|threads| threads - 1);
+    }
+
+    fn possible_targets(&self, fault: Fault) -> Vec<&Node> {
         let is_possible = |node: &&Node| {
             let is_victim = self.cluster.is_victim(node);
             let fits = match (fault, fault.part()) {
@@ -295,9 +324,11 @@ impl Faults {
             fits && (is_victim || !self.cluster.plan.spares_majority)
                 && !self.busy.borrow().contains(&(node.machine, fault.part()))
         };
+        self.cluster.nodes().iter().map(Rc::as_ref).filter(is_possible).collect()
+    }
 
-        let mut possible: Vec<_> =
-            self.cluster.nodes().iter().map(Rc::as_ref).filter(is_possible).collect();
+    fn targets(&self, fault: Fault) -> Vec<&Node> {
+        let mut possible = self.possible_targets(fault);
         if fault == Fault::Blackout {
             possible.reverse();
             return possible;
@@ -387,7 +418,11 @@ impl Faults {
             nodes.iter().for_each(|node| stick_request(node, lead));
             kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));
         }
+        self.hold_machines(fault, nodes, time)
+    }
 
+    /// Ends or halts what runs on these machines, for `time`. Returns whether anything has run.
+    fn hold_machines(&self, fault: Fault, nodes: &[&Node], time: Duration) -> bool {
         let nodes = self.hit_by(fault, nodes);
         let has_run = nodes.iter().any(|node| !node.processes().is_empty());
         let began = kernel::now();

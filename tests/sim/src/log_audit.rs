@@ -7,7 +7,7 @@
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, HostId};
 use crate::operator::Step;
-use crate::{coverage, trace};
+use crate::{coverage, takeovers, trace};
 use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -47,6 +47,8 @@ struct Fields {
     index: u64,
     /// `None` if the entry was applied.
     digest: Option<u64>,
+    /// Only a takeover has one, and nothing else.
+    cause: Option<String>,
 }
 
 impl Visit for Fields {
@@ -60,7 +62,11 @@ impl Visit for Fields {
         }
     }
 
-    fn record_debug(&mut self, _: &Field, _: &dyn Debug) {}
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        if field.name() == "cause" {
+            self.cause = Some(format!("{value:?}"));
+        }
+    }
 }
 
 /// Audits the chunkservers of `cluster`, unless its operator makes them lose entries.
@@ -77,6 +83,9 @@ pub(crate) fn watch(cluster: &Cluster) {
 pub(crate) fn note(event: &Event<'_>) {
     let mut fields = Fields::default();
     event.record(&mut fields);
+    if let Some(cause) = fields.cause {
+        return takeovers::note(cause);
+    }
 
     let host = kernel::with(|kernel| kernel.host_id());
     let mut logs = LOGS.lock();
@@ -85,7 +94,7 @@ pub(crate) fn note(event: &Event<'_>) {
 }
 
 impl GroupLog {
-    fn note(&mut self, &Fields { group, leader, index, digest }: &Fields) {
+    fn note(&mut self, &Fields { group, leader, index, digest, .. }: &Fields) {
         if let Some(digest) = digest {
             self.firsts.entry(leader).or_insert(index);
             if *self.digests.entry((leader, index)).or_insert(digest) != digest {

@@ -33,6 +33,7 @@ mod plan;
 mod run;
 mod sectors;
 mod slot_audit;
+mod takeovers;
 mod trace;
 mod volume;
 mod write_order;

@@ -30,6 +30,8 @@ const RELEASED_LEVEL_SEEDS: u64 = 13;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
+/// The seeds with these last digits have power cuts at takeovers of Raft cores, if they have any.
+const TAKEOVER_DIGITS: [u64; 2] = [7, 9];
 /// The multiples of this have gateways on the machines of chunkservers.
 const SHARING_SEEDS: u64 = 3;
 /// The gateway's cache, by the remainder of the seed. The first holds a sixth of what guests use,
@@ -178,6 +180,8 @@ pub(crate) struct Plan {
     pub(crate) second_follower_wait_ms: u64,
     /// Of the first chunkserver, the second, and so on.
     pub(crate) direct_entries: [u64; DIRECT_ENTRIES.len()],
+    /// Power cuts also come right after a Raft core has taken over from direct appends.
+    pub(crate) aims_at_takeovers: bool,
     /// The policy of all volumes.
     pub(crate) on_unavailable: OnUnavailable,
     /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
@@ -269,6 +273,8 @@ impl Plan {
             direct_entries: std::array::from_fn(|server| {
                 DIRECT_ENTRIES[(seed as usize).wrapping_add(server) % DIRECT_ENTRIES.len()]
             }),
+            aims_at_takeovers: TAKEOVER_DIGITS.contains(&(seed % 10))
+                && seed < FIRST_FILE_SYSTEM_SEED,
             cache_bytes: CACHE_BYTES[seed as usize % CACHE_BYTES.len()],
             on_unavailable: OnUnavailable::Wait,
             defeats_checksums,
@@ -322,6 +328,12 @@ impl Plan {
         // A failed write to half of a unit may bring back the other half's older data.
         let on_unavailable = OnUnavailable::Wait;
         Self { encrypts: true, on_unavailable, level: self.level.max(Level::POOLS.get()), ..self }
+    }
+
+    /// A plan without power cuts may have other faults that must not meet one.
+    pub(crate) fn cuts_power_at_takeovers(&self) -> bool {
+        let has_power_cuts = |fault| matches!(fault, &Fault::PowerCut | &Fault::Blackout);
+        self.aims_at_takeovers && self.faults.iter().any(has_power_cuts)
     }
 
     /// Whether a fault changes what a disk has stored.

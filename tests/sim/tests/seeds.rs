@@ -160,6 +160,7 @@ fn no_write_is_lost_while_second_followers_wait_for_batches() {
 fn no_write_is_lost_while_entries_pass_by_the_core() {
     let counters = ["path.direct_append", "path.filled_entry", "path.obstacle.link", "path.replay"];
     reach_with(1..13, &counters);
+    reach_with((307..400).step_by(10), &["fault.cut_at_takeover.Append"]);
 }
 
 /// Nor have these, of which the first two are encrypted. Only their operator may evict a mount.
