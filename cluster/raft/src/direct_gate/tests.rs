@@ -206,7 +206,7 @@ async fn state_after_a_granted_pre_vote(has_appends: bool) -> ServerState {
 
     // It greets its peers each second, long after it has read the grant.
     for _ in 0..2 {
-        next(|request| matches!(request, Request::Heartbeats(..) | Request::Vote(_))).await;
+        next(|request| matches!(request, Request::Heartbeats(..) | Request::Vote { .. })).await;
     }
     let state = follower.raft.with_raft_state(|state| state.server_state).await;
     follower.host.shutdown().await;
