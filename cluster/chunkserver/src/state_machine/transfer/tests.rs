@@ -12,18 +12,20 @@ use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
 use crate::store::chunk_map::{Map, Slot};
 use crate::store::map_history::History;
+use crate::store::part_layout::PART_BLOCKS;
 use crate::store::slabs::Limits;
 use crate::store::slabs::tests::opened_at;
 use crate::store::slot_io::tests::{Running, wait};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use spline_disk::DiskQueue;
+use spline_disk::{Access, AccessKind, DiskQueue};
 use spline_raft::{LogCommand, SnapshotSource, StateMachine};
 use spline_types::ClusterLevel;
 use spline_types::{
     ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, View, VolumeId,
 };
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -114,9 +116,18 @@ impl Replica {
     }
 
     fn open(dir: Arc<TempDir>, level: Level, capacity: u64) -> Self {
+        Self::open_on(dir, level, capacity, DiskQueue::clone)
+    }
+
+    /// `queue` is as for [`Running::on`].
+    fn open_on(
+        dir: Arc<TempDir>,
+        level: Level,
+        capacity: u64,
+        queue: impl FnOnce(&DiskQueue) -> DiskQueue,
+    ) -> Self {
         let limits = Limits { spare_chunks: 1, capacity, files: 8 };
-        let running =
-            Running::on(opened_at(&dir.path().join("pool"), limits, level), DiskQueue::clone);
+        let running = Running::on(opened_at(&dir.path().join("pool"), limits, level), queue);
         let disk = Disk::new(Arc::clone(&running.io), Default::default(), ClusterLevel::new(level));
         let found = ReplicaFiles::load(&disk, COPYSET, dir.path()).expect("loads");
         disk.slabs.serve(true);
@@ -379,6 +390,32 @@ async fn equal_digests_alone_keep_no_piece() {
         2,
         "what peers are told"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
+    let (mut log, mut from) = (Log::default(), Replica::new());
+    let parts = (0..2 * PIECE_BLOCKS).step_by(PART_BLOCKS as usize);
+    parts.for_each(|block| log.add(1, Event::Change(ChunkOp::Write, block)));
+    from.apply(&log).await;
+
+    let longest = Arc::new(AtomicUsize::new(0));
+    let noted = Arc::clone(&longest);
+    let note = move |Access { kind, bytes, .. }| {
+        noted.fetch_max(if kind == AccessKind::Write { bytes } else { 0 }, Ordering::Relaxed);
+        std::future::ready(Ok(bytes))
+    };
+    let mut to = Replica::open_on(directory(), Level::SNAPSHOTS, 0, |it| it.with_faults(note));
+
+    let (_, mut source) = from.source().await;
+    let mut sink = to.machine.snapshot_sink().expect("has one");
+    let wanted = sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
+    let alone = sink.write(wanted[0], source.read(wanted[0]).await.expect("reads"));
+    let overlapping = sink.write(wanted[1], source.read(wanted[1]).await.expect("reads"));
+    alone.await.expect("writes");
+    assert_eq!(longest.load(Ordering::Relaxed), 128 << 10);
+    overlapping.await.expect("writes");
+    assert_eq!(longest.load(Ordering::Relaxed), 512 << 10);
 }
 
 #[tokio::test]
