@@ -28,7 +28,6 @@ const PATHS: &[(&str, &str)] = &[
     ("path.obstacle.answer", "spline_raft_direct_obstacles_total{kind=\"answer\""),
     ("path.obstacle.lag", "spline_raft_direct_obstacles_total{kind=\"lag\""),
     ("path.obstacle.lease", "spline_raft_direct_obstacles_total{kind=\"lease\""),
-    ("path.obstacle.room", "spline_raft_direct_obstacles_total{kind=\"room\""),
     ("path.repair", "spline_chunkserver_blocks_mended_total"),
     ("path.fencing", "spline_client_fenced_copysets_total"),
     ("path.late_command_refused", "spline_chunkserver_fenced_total"),
