@@ -12,7 +12,6 @@ use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
 use crate::store::chunk_map::{Map, Slot};
 use crate::store::map_history::History;
-use crate::store::part_layout::PART_BLOCKS;
 use crate::store::slabs::Limits;
 use crate::store::slabs::tests::opened_at;
 use crate::store::slot_io::tests::{Running, wait};
@@ -395,8 +394,7 @@ async fn equal_digests_alone_keep_no_piece() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
     let (mut log, mut from) = (Log::default(), Replica::new());
-    let parts = (0..2 * PIECE_BLOCKS).step_by(PART_BLOCKS as usize);
-    parts.for_each(|block| log.add(1, Event::Change(ChunkOp::Write, block)));
+    (0..3 * PIECE_BLOCKS).for_each(|block| log.add(1, Event::Change(ChunkOp::Write, block)));
     from.apply(&log).await;
 
     let longest = Arc::new(AtomicUsize::new(0));
@@ -410,8 +408,14 @@ async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
     let (_, mut source) = from.source().await;
     let mut sink = to.machine.snapshot_sink().expect("has one");
     let wanted = sink.begin(source.manifest().await.expect("lists")).await.expect("begins");
-    let alone = sink.write(wanted[0], source.read(wanted[0]).await.expect("reads"));
-    let overlapping = sink.write(wanted[1], source.read(wanted[1]).await.expect("reads"));
+
+    // The first item of a chunk passes the write buffer.
+    sink.write(wanted[0], source.read(wanted[0]).await.expect("reads")).await.expect("writes");
+    to.running.io.flush().await.expect("flushes");
+    longest.store(0, Ordering::Relaxed);
+
+    let alone = sink.write(wanted[1], source.read(wanted[1]).await.expect("reads"));
+    let overlapping = sink.write(wanted[2], source.read(wanted[2]).await.expect("reads"));
     alone.await.expect("writes");
     assert_eq!(longest.load(Ordering::Relaxed), 128 << 10);
     overlapping.await.expect("writes");
