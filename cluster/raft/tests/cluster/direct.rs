@@ -224,3 +224,23 @@ fn no_reservation_begins_while_a_follower_lacks_a_large_entry() {
         open_reservation(nodes);
     });
 }
+
+#[test]
+fn a_large_entry_that_has_waited_for_an_id_goes_to_both_followers_at_once() {
+    // So few ids run out before more are asked for.
+    let (_dirs, nodes) = three_with(|config| {
+        direct(config);
+        config.direct_entries = 2;
+    });
+    let large = "x".repeat(64 << 10);
+
+    // If the machine stalls, the reservation is closed. Then try again.
+    until("no large entry is deferred", || {
+        let leading = &nodes[open_reservation(&nodes)];
+        leading.propose(1, &large).ok()?;
+        let counts = || ["entries_filled", "appends_deferred"].map(|name| leading.count(name));
+        let [filled, deferred] = counts();
+        (0..ENTRIES).try_for_each(|_| leading.propose(1, &large).map(drop)).ok()?;
+        (counts() == [filled + ENTRIES, deferred]).then_some(())
+    });
+}
