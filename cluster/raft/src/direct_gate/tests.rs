@@ -167,8 +167,10 @@ async fn a_campaign_comes_after_the_catch_up() {
 
 #[tokio::test]
 async fn an_accepted_append_ends_a_campaign() {
-    assert_eq!(state_after_a_granted_pre_vote(false).await, ServerState::Candidate);
-    assert_eq!(state_after_a_granted_pre_vote(true).await, ServerState::Follower);
+    for (has_appends, state) in [(false, ServerState::Candidate), (true, ServerState::Follower)] {
+        let reached = tokio::time::timeout(NEVER / 60, state_after_a_granted_pre_vote(has_appends));
+        assert_eq!(reached.await, Ok(state));
+    }
 }
 
 /// With `has_appends`, the follower accepts appends before the grant arrives.
