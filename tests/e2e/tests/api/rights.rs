@@ -163,6 +163,13 @@ fn ensure_complete(api: &Api, rules: &[Rule]) -> anyhow::Result<()> {
 
 /// What can be listed, and does not change by itself.
 fn everything(fixture: &Fixture) -> anyhow::Result<Vec<String>> {
+    // An admin's question opens a file system for a moment.
+    wait_until("all volumes to be closed", START_LIMIT, || {
+        let volumes = fixture.json("GET /volumes")?;
+        let mut items = volumes["items"].as_array().context("items")?.iter();
+        Ok(items.all(|it| it["session"].is_null()).then_some(()))
+    })?;
+
     let lists =
         ["volumes", "snapshots", "trash", "backups", "schedules", "quotas", "tokens", "nvme"];
     lists.iter().map(|list| Ok(fixture.json(&format!("GET /{list}"))?.to_string())).collect()
