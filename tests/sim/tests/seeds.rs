@@ -59,12 +59,6 @@ fn pools_quotas_and_the_trash_hold_under_faults() {
     reach_with([245, 235, 315, 195], &["step.ChangePools", "step.FillQuota", "step.DeleteToTrash"]);
 }
 
-/// `replaced-map-is-compared`
-#[test]
-fn a_scrub_finds_no_difference_while_a_peer_installs_a_transfer() {
-    reach(21_474_837_044, &["scenario.Restore", "step.Scrub", "path.replica_transfer"]);
-}
-
 /// `damage-sent`
 #[test]
 fn damage_reaches_no_peer() {

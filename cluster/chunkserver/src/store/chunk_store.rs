@@ -29,9 +29,10 @@ pub use checkpoints::UnsyncedChanges;
 pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
 
-use super::chunk::{Changes, Chunk, DamagedBlock, Merge};
-use super::chunk_map::{Map, Slot};
+use super::chunk::{Changes, Chunk, DamagedBlock, Merge, PartHash};
+use super::chunk_map::{Map, Parts, Slot};
 use super::map_history::MapId;
+use super::part_hash::HashMethod;
 use super::slot_io::Page;
 use super::{Disk, SlotIo, StoreError};
 use bounded_steps::STEP_MAPS;
@@ -431,6 +432,25 @@ impl ChunkStore {
     /// Whether a visited map is still the store's. One that a transfer has replaced reads as empty.
     pub fn still_has(&self, visit: &Visit) -> bool {
         self.get(visit.key()).is_some_and(|chunk| Arc::ptr_eq(&chunk, &visit.chunk))
+    }
+
+    /// As [`Chunk::hashes`], of the map that the store has when they are complete.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn hashes(
+        &self,
+        id: MapId,
+        parts: Parts,
+        method: HashMethod,
+    ) -> Result<Vec<PartHash>, StoreError> {
+        while let Some(chunk) = self.visit(id) {
+            let hashes = chunk.hashes(parts, method).await?;
+            if self.still_has(&chunk) {
+                return Ok(hashes);
+            }
+        }
+        self.chunk(id, Arc::default()).hashes(parts, method).await
     }
 
     /// The disk that has the chunks.

@@ -74,15 +74,7 @@ impl Hashes {
         HashRequest { parts, method }: HashRequest,
     ) -> Result<Self, StoreError> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let parts = loop {
-            let Some(chunk) = shared.store.visit(id) else {
-                break shared.store.chunk(id, Arc::default()).hashes(parts, method).await?;
-            };
-            let hashes = chunk.hashes(parts, method).await?;
-            if shared.store.still_has(&chunk) {
-                break hashes;
-            }
-        };
+        let parts = shared.store.hashes(id, parts, method).await?;
         let begun = Progress::of(shared, &group.status()).begun;
         Ok(Self { progress: Progress { applied, begun }, parts })
     }

@@ -10,8 +10,9 @@ use crate::state_machine::command::{Command, encode_eras};
 use crate::state_machine::tests::{at, write_at};
 use crate::state_machine::{CopysetMachine, ReplicaFiles};
 use crate::store::Disk;
-use crate::store::chunk_map::{Map, Slot};
+use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::History;
+use crate::store::part_hash::HashMethod;
 use crate::store::slabs::Limits;
 use crate::store::slabs::tests::opened_at;
 use crate::store::slot_io::tests::{Running, wait};
@@ -27,6 +28,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::sync::oneshot;
 
 const COPYSET: CopysetId = CopysetId::new(4);
 /// The volume that is a clone.
@@ -420,6 +422,41 @@ async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
     assert_eq!(longest.load(Ordering::Relaxed), 128 << 10);
     overlapping.await.expect("writes");
     assert_eq!(longest.load(Ordering::Relaxed), 512 << 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunk_that_a_transfer_replaces_during_a_scrub_is_hashed_again() {
+    let next_read = Arc::new(Mutex::new(None::<oneshot::Receiver<()>>));
+    let stall = Arc::clone(&next_read);
+    let faults = move |Access { kind, bytes, .. }| {
+        let resumed = stall.lock().expect("no panic").take_if(|_| kind == AccessKind::Read);
+        async move {
+            if let Some(resumed) = resumed {
+                resumed.await.expect("is resumed");
+            }
+            Ok(bytes)
+        }
+    };
+    let (mut log, mut from) = (Log::default(), Replica::new());
+    let mut to = Replica::open_on(directory(), Level::SNAPSHOTS, 0, |it| it.with_faults(faults));
+    log.add(1, Event::Change(ChunkOp::Write, 0));
+    to.apply(&log).await;
+    to.save().await;
+    log.add(1, Event::Change(ChunkOp::Write, 0));
+    from.apply(&log).await;
+
+    let [theirs, ours] = [&from, &to].map(|it| Arc::clone(&it.machine.shared));
+    let (id, parts, method) = (ours.store.keys()[0], Parts::from_iter([0]), HashMethod::Sha256);
+    let (resume, resumed) = oneshot::channel();
+    *next_read.lock().expect("no panic") = Some(resumed);
+    let mut hashes = Box::pin(ours.store.hashes(id, parts, method));
+    assert!(futures_util::FutureExt::now_or_never(hashes.as_mut()).is_none());
+    assert!(next_read.lock().expect("no panic").is_none(), "its read has begun");
+
+    to.receive(from.source().await, usize::MAX).await.expect("installs");
+    resume.send(()).expect("waits");
+    let expected = theirs.store.hashes(id, parts, method).await.expect("reads");
+    assert_eq!(hashes.await.expect("reads"), expected);
 }
 
 #[tokio::test]
