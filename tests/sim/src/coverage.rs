@@ -88,6 +88,7 @@ const OWN: &[&str] = &[
     "volume.encrypted",
     "fault.crash_at_members",
     "fault.crash_at_stall",
+    // Something else closes a reservation before a vote, a truncation or a stop in nearly all runs.
     "fault.cut_at_takeover.Append",
     "fault.cut_at_takeover.Batch",
     "fault.cut_at_takeover.Checkpoint",

@@ -23,6 +23,7 @@ use crate::openraft_types::{
     AppendRequest, Entry, LeaderId, LogId, Membership, SnapshotMeta, TypeConfig, Vote, VoteRequest,
     VoteResponse,
 };
+use crate::proposal_quota::{EntryCommand, EntryKind};
 use crate::receiver::dispatch;
 use crate::receiver::tests::connection;
 use crate::state_machine::adapter::{Applier, SharedAdapter};
@@ -299,6 +300,32 @@ async fn a_change_of_members_closes_a_reservation_without_ids_and_lets_none_begi
     follower.accept(append(3, EntryPayload::Membership(joint))).await;
     assert!(follower.group.member.direct.free().is_none());
     assert!(!follower.open(3, 2) && follower.open(3, 3));
+    follower.host.shutdown().await;
+}
+
+/// The vote is judged by a log that has the reserved ids, so they must reach the disk before it.
+#[tokio::test]
+async fn a_vote_fills_the_reserved_ids_with_blank_entries_first() {
+    let follower = Follower::start().await;
+    let (group, member) = (&follower.group, &follower.group.member);
+    follower.accept(command(2)).await;
+    assert!(follower.open(2, 1));
+    let release = follower.stall_log().await;
+
+    let placeholder = EntryCommand { kind: EntryKind::Placeholder, ..EntryCommand::default() };
+    let reserved = member.replica.append(append(3, EntryPayload::Normal(placeholder)));
+    let voted = async {
+        until("it is reserved", group, |it| it.member.direct.free() == Some(3..4)).await;
+        follower.raft.vote(VoteRequest { leadership_transfer: true, ..candidate_with(3) }).await
+    };
+    let released = async {
+        until("the blank entry is queued", group, |it| it.member.log.last() == Some(id(3))).await;
+        drop(release);
+    };
+
+    let (_, answer, ()) = tokio::join!(reserved, voted, released);
+    assert!(answer.expect("is answered").vote_granted);
+    assert_eq!((member.log.durable(), member.direct.free()), (Some(id(3)), None));
     follower.host.shutdown().await;
 }
 
