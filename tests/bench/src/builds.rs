@@ -23,6 +23,8 @@ pub struct Build {
     pub(crate) copysets: Option<u32>,
     /// Number of chunkservers; `None`: three.
     pub(crate) chunkservers: Option<usize>,
+    /// Further lines of their configuration.
+    pub(crate) chunkserver_config: &'static str,
     /// Whether its processes are hosts of their own, which speak TLS.
     pub(crate) has_tls: bool,
 }
@@ -40,14 +42,21 @@ impl FromStr for Build {
         };
 
         let dir = Path::new(dir).canonicalize().map_err(|error| format!("{error}: dir={dir}"))?;
-        Ok(Self { name: name.into(), dir: Some(dir), copysets, chunkservers: None, has_tls: false })
+        Ok(Self { name: name.into(), dir: Some(dir), ..Self::own(copysets) })
     }
 }
 
 impl Build {
     /// The build that the benchmark belongs to.
     pub fn own(copysets: Option<u32>) -> Self {
-        Self { name: "Spline".into(), dir: None, copysets, chunkservers: None, has_tls: false }
+        Self {
+            name: "Spline".into(),
+            dir: None,
+            copysets,
+            chunkservers: None,
+            chunkserver_config: "",
+            has_tls: false,
+        }
     }
 
     /// The same build with TLS on all connections.
@@ -78,6 +87,7 @@ impl Build {
         let initial = |count| &*format!("initial_chunkservers = {count}\n").leak();
         Ok(Shape {
             chunkservers: self.chunkservers,
+            chunkserver_config: self.chunkserver_config,
             mds_config: self.chunkservers.map_or("", initial),
             default_settings: true,
             copysets: self.copysets,
@@ -105,13 +115,8 @@ mod tests {
 
     #[test]
     fn a_build_is_a_name_and_a_directory() {
-        let build = |copysets| Build {
-            name: "old".into(),
-            dir: Some("/".into()),
-            copysets,
-            chunkservers: None,
-            has_tls: false,
-        };
+        let build =
+            |copysets| Build { name: "old".into(), dir: Some("/".into()), ..Build::own(copysets) };
         assert_eq!("old=/".parse(), Ok(build(None)));
         assert_eq!("old=/,copysets=12".parse(), Ok(build(Some(12))));
 

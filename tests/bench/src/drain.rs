@@ -3,12 +3,13 @@
 //!
 //! Called by `main`.
 
-use crate::fio::{self, Workload};
+use crate::fio::{self, Measurement, Workload};
 use crate::replicated::grow_logs;
 use crate::report::median;
 use crate::{disk_baseline, load};
 use anyhow::{Context, anyhow};
 use spline_harness::{Cluster, Export, Shape};
+use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -36,8 +37,13 @@ const CASES: [(&str, &str, &[Workload]); 3] = [
 struct DrainResult {
     /// MB/s of the drain, and of the plain copy.
     speeds: (f64, f64),
-    /// The p99 of each guest in microseconds, during the drain and before it.
-    p99: Vec<(f64, f64)>,
+    guests: Vec<GuestImpact>,
+}
+
+/// The figures of one guest.
+struct GuestImpact {
+    before: Measurement,
+    during: Measurement,
 }
 
 /// Drains `span` bytes in each case whose name contains `wanted`. Guests are `watched` before that.
@@ -51,25 +57,28 @@ pub fn table(wanted: &str, span: u64, rounds: u32, watched: Duration) -> anyhow:
                       |---|---:|---:|---:|\n"
         .to_owned();
     let mut waits = "\n\
-                     | guest | p99 during the drain, µs | before, µs | ratio |\n\
-                     |---|---:|---:|---:|\n"
+                     | guest | p99 during the drain, µs | before, µs | ratio | longest request, ms |\n\
+                     |---|---:|---:|---:|---:|\n"
         .to_owned();
     for (name, config, guests) in CASES.into_iter().filter(|(name, ..)| name.contains(wanted)) {
         let all = (0..rounds)
             .map(|_| drain(config, guests, span, watched))
             .collect::<anyhow::Result<Vec<_>>>()?;
-        speeds += &row(name, all.iter().map(|round| round.speeds));
+        writeln!(speeds, "| {name} | {} |", cells(all.iter().map(|round| round.speeds)))?;
         for (at, guest) in guests.iter().enumerate() {
-            waits += &row(guest.name, all.iter().map(|round| round.p99[at]));
+            let impacts = || all.iter().map(|round| &round.guests[at]);
+            let p99 = cells(impacts().map(|it| (it.during.p99_us, it.before.p99_us)));
+            let longest_ms = impacts().map(|it| it.during.max_us / 1e3).fold(0.0, f64::max);
+            writeln!(waits, "| {} | {p99} | {longest_ms:.0} |", guest.name)?;
         }
     }
     Ok(format!("\n## Draining a disk\n{speeds}{waits}"))
 }
 
-fn row(name: &str, pairs: impl Iterator<Item = (f64, f64)>) -> String {
+fn cells(pairs: impl Iterator<Item = (f64, f64)>) -> String {
     let (left, right, ratios): (Vec<_>, Vec<_>, Vec<_>) =
         pairs.map(|(a, b)| (a, b, a / b)).collect();
-    format!("| {name} | {:.0} | {:.0} | {:.2} |\n", median(&left), median(&right), median(&ratios))
+    format!("{:.0} | {:.0} | {:.2}", median(&left), median(&right), median(&ratios))
 }
 
 fn drain(
@@ -115,16 +124,18 @@ fn drain(
         cluster.spline(&["cluster", "drain", &old, "--wait", "10m"]).map(drop)
     })?;
     let speed = span as f64 / 1e6 / begun.elapsed().as_secs_f64();
-    Ok(DrainResult { speeds: (speed, copy), p99: during.into_iter().zip(before).collect() })
+    let impacts =
+        before.into_iter().zip(during).map(|(before, during)| GuestImpact { before, during });
+    Ok(DrainResult { speeds: (speed, copy), guests: impacts.collect() })
 }
 
-/// Runs guests for as long as `work` takes. Returns the p99 of each.
+/// Runs guests for as long as `work` takes. Returns the figures of each.
 fn beside(
     guests: &[Workload],
     export: &Export,
     span: u64,
     work: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<Vec<f64>> {
+) -> anyhow::Result<Vec<Measurement>> {
     let goes_on = AtomicBool::new(true);
     let run = |guest| {
         load::run_while(&export.socket, &export.volume, guest, span, |_| {
@@ -138,7 +149,7 @@ fn beside(
         done?;
         threads
             .into_iter()
-            .map(|thread| Ok(thread.join().map_err(|_| anyhow!("a guest panicked"))??.p99_us))
+            .map(|thread| thread.join().map_err(|_| anyhow!("a guest panicked"))?)
             .collect()
     })
 }

@@ -57,6 +57,8 @@ pub struct Measurement {
     pub p99_us: f64,
     /// 99.9th percentile, microseconds.
     pub p999_us: f64,
+    /// The longest request, microseconds.
+    pub max_us: f64,
     /// Requests completed.
     pub requests: f64,
 }
@@ -351,6 +353,7 @@ fn figures(job: &serde_json::Value, workload: &Workload) -> anyhow::Result<Measu
         p50_us: number(&side["clat_ns"]["percentile"]["50.000000"], "median latency")? / 1e3,
         p99_us: number(&side["clat_ns"]["percentile"]["99.000000"], "p99 latency")? / 1e3,
         p999_us: number(&side["clat_ns"]["percentile"]["99.900000"], "p99.9 latency")? / 1e3,
+        max_us: number(&side["clat_ns"]["max"], "longest latency")? / 1e3,
         requests: both("total_ios")?,
     })
 }

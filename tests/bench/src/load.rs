@@ -165,6 +165,7 @@ pub fn figures(mut latencies: Vec<f64>, elapsed: Duration) -> Measurement {
         p50_us: at(0.5),
         p99_us: at(0.99),
         p999_us: at(0.999),
+        max_us: at(1.0),
         requests: count as f64,
     }
 }

@@ -25,6 +25,8 @@ const VOLUMES_PER_THREE_DISKS: usize = 4;
 const VOLUME_RATE: u32 = 15;
 /// The same while instructions are counted, which slows the servers down.
 const COUNTED_RATE: u32 = 5;
+/// Even a slow scrub works in bursts that outweigh the requests.
+const NO_SCRUB: &str = "scrub_rate = \"0\"\n";
 /// Time for the checkpoints that follow the filling.
 const SETTLING: Duration = Duration::from_secs(5);
 
@@ -69,7 +71,7 @@ pub fn section(build: &Build, seconds: u32) -> anyhow::Result<String> {
          ## Clusters of several sizes\n\n\
          Each has its default number of copysets, and {disk_rate} requests of 4 KiB a second for \
          each disk, at random times. So few requests share almost no work. Counts are of all \
-         chunkservers, less their work at rest; the scrub is slowed to 1 MiB/s. Messages are \
+         chunkservers, less their work at rest; the scrub is off. Messages are \
          requests of the gateway and of peers; each has an answer. Instructions are those outside the \
          kernel, counted by callgrind in a second run at a third of the rate.\n\n"
     );
@@ -78,7 +80,9 @@ pub fn section(build: &Build, seconds: u32) -> anyhow::Result<String> {
     );
     for count in CHUNKSERVERS {
         eprintln!("measuring {count} chunkservers");
-        text += &rows(&Build { chunkservers: Some(count), ..build.clone() }, count, seconds)?;
+        let sized =
+            Build { chunkservers: Some(count), chunkserver_config: NO_SCRUB, ..build.clone() };
+        text += &rows(&sized, count, seconds)?;
     }
     Ok(text)
 }
@@ -86,7 +90,6 @@ pub fn section(build: &Build, seconds: u32) -> anyhow::Result<String> {
 fn rows(build: &Build, disks: usize, seconds: u32) -> anyhow::Result<String> {
     let span = VOLUME_CHUNKS as u64 * u64::from(CHUNK_BYTES);
     let mut volumes = Volumes::create(build, disks / 3 * VOLUMES_PER_THREE_DISKS, span)?;
-    volumes.scrub(false)?;
     fill(&volumes.jobs(), span)?;
     std::thread::sleep(SETTLING);
 
