@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The chunkservers of a cluster, running under callgrind.
+/// Some chunkservers of a cluster, running under callgrind.
 pub(crate) struct Callgrind {
     /// Has the script that starts them, and their counts.
     dir: PathBuf,
@@ -16,8 +16,12 @@ pub(crate) struct Callgrind {
 }
 
 impl Callgrind {
-    /// Restarts the chunkservers, which are this `program`.
-    pub(crate) fn start(cluster: &mut Cluster, program: &Path) -> anyhow::Result<Self> {
+    /// Restarts the first `count` chunkservers, which are this `program`.
+    pub(crate) fn start(
+        cluster: &mut Cluster,
+        count: usize,
+        program: &Path,
+    ) -> anyhow::Result<Self> {
         let dir = cluster.dir().join("callgrind");
         std::fs::create_dir(&dir)?;
         std::os::unix::fs::symlink(program, dir.join("program"))?;
@@ -29,7 +33,7 @@ impl Callgrind {
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
 
         // One at a time, so that each start has a processor.
-        for at in 0..cluster.chunkservers.len() {
+        for at in 0..count {
             let server = &mut cluster.chunkservers[at];
             server.terminate(START_LIMIT)?;
             server.install(&dir);
@@ -39,10 +43,11 @@ impl Callgrind {
             })?;
         }
         cluster.wait_until_led()?;
-        Ok(Self { dir, pids: cluster.chunkservers.iter().filter_map(|it| it.id()).collect() })
+        let pids = cluster.chunkservers[..count].iter().filter_map(|it| it.id()).collect();
+        Ok(Self { dir, pids })
     }
 
-    /// The instructions of all chunkservers since the last call.
+    /// The instructions of these chunkservers since the last call.
     pub(crate) fn take(&self) -> anyhow::Result<f64> {
         let mut dump = Command::new("callgrind_control");
         let dumped = dump.arg("--dump").args(self.pids.iter().map(u32::to_string)).output();

@@ -21,10 +21,12 @@ const CHUNKSERVERS: [usize; 3] = [3, 12, 24];
 const VOLUME_CHUNKS: usize = 3;
 /// With the default of four copysets for each chunkserver, this loads all of them.
 const VOLUMES_PER_THREE_DISKS: usize = 4;
-/// Requests per second of each volume. Two processors can serve that for the largest cluster.
-const VOLUME_RATE: u32 = 15;
-/// The same while instructions are counted, which slows the servers down.
-const COUNTED_RATE: u32 = 5;
+/// Writes per second of each volume. Two processors can serve that for the largest cluster.
+const WRITE_RATE: u32 = 15;
+/// Reads cost less, so it takes more of them to stand out from the work at rest.
+const READ_RATE: u32 = 75;
+/// The chunkservers whose instructions are counted. Two processors are too few for more.
+const COUNTED: usize = 3;
 /// Even a slow scrub works in bursts that outweigh the requests.
 const NO_SCRUB: &str = "scrub_rate = \"0\"\n";
 /// Time for the checkpoints that follow the filling.
@@ -65,15 +67,16 @@ impl Work {
 /// # Errors
 /// If a server does not start, or a request fails.
 pub fn section(build: &Build, seconds: u32) -> anyhow::Result<String> {
-    let disk_rate = VOLUME_RATE as usize * VOLUMES_PER_THREE_DISKS / 3;
+    let [reads, writes] =
+        [READ_RATE, WRITE_RATE].map(|it| it as usize * VOLUMES_PER_THREE_DISKS / 3);
     let mut text = format!(
         "\n\
          ## Clusters of several sizes\n\n\
-         Each has its default number of copysets, and {disk_rate} requests of 4 KiB a second for \
-         each disk, at random times. So few requests share almost no work. Counts are of all \
-         chunkservers, less their work at rest; the scrub is off. Messages are \
-         requests of the gateway and of peers; each has an answer. Instructions are those outside the \
-         kernel, counted by callgrind in a second run at a third of the rate.\n\n"
+         Each has its default number of copysets, and {reads} reads or {writes} writes of 4 KiB a \
+         second for each disk, at random times. So few requests share almost no work. Counts are of \
+         all chunkservers, less their work at rest; the scrub is off. Messages are requests of the \
+         gateway and of peers; each has an answer. Instructions are those outside the kernel: in a \
+         second run, callgrind counts those of {COUNTED} chunkservers, which stand for all.\n\n"
     );
     text += &report::head(
         "| chunkservers, copysets | cost of | CPU µs | system calls | messages | syncs | 1,000 instructions |",
@@ -101,9 +104,8 @@ fn rows(build: &Build, disks: usize, seconds: u32) -> anyhow::Result<String> {
     };
     let (idle, ()) = per_second(cluster, rest)?;
     let mut cells = vec![idle.cells(disks as f64)];
-    let jobs = paced(&volumes, VOLUME_RATE);
     for workload in WORKLOADS {
-        let (work, rate) = loaded(cluster, &jobs, workload, span, seconds)?;
+        let (work, rate) = loaded(cluster, &paced(&volumes, workload), workload, span, seconds)?;
         cells.push(work.with(idle, |a, b| a - b).cells(rate));
     }
 
@@ -116,8 +118,9 @@ fn rows(build: &Build, disks: usize, seconds: u32) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// The jobs of all volumes, each with so many requests a second.
-fn paced(volumes: &Volumes, rate: u32) -> Vec<Job> {
+/// The jobs of all volumes, each at the rate for this workload.
+fn paced(volumes: &Volumes, workload: &Workload) -> Vec<Job> {
+    let rate = if workload.only_reads() { READ_RATE } else { WRITE_RATE };
     let pace = [format!("--rate_iops={rate}"), "--rate_process=poisson".into()];
     let paced = |Job(arguments)| Job([arguments, pace.to_vec()].concat());
     volumes.jobs().into_iter().map(paced).collect()
@@ -130,10 +133,12 @@ fn instructions(
     span: u64,
     seconds: u32,
 ) -> anyhow::Result<Vec<f64>> {
-    let counter = Callgrind::start(&mut volumes.cluster, &build.program("spline-chunkserver")?)?;
+    let program = build.program("spline-chunkserver")?;
+    let counter = Callgrind::start(&mut volumes.cluster, COUNTED, &program)?;
     volumes.cluster.run("cluster balance --leaders")?;
-    let jobs = paced(volumes, COUNTED_RATE);
-    let run = |workload| fio::run_jobs(&jobs, workload, span, Length::Seconds(seconds));
+    let run = |workload| {
+        fio::run_jobs(&paced(volumes, workload), workload, span, Length::Seconds(seconds))
+    };
     // The first requests load maps and find the leaders.
     WORKLOADS.into_iter().try_for_each(|workload| run(workload).map(drop))?;
     std::thread::sleep(SETTLING);
@@ -143,10 +148,11 @@ fn instructions(
     std::thread::sleep(Duration::from_secs(seconds.into()));
     let idle = counter.take()? / begun.elapsed().as_secs_f64();
 
-    let mut counts = vec![idle / volumes.cluster.chunkservers.len() as f64];
+    let share = COUNTED as f64 / volumes.cluster.chunkservers.len() as f64;
+    let mut counts = vec![idle / COUNTED as f64];
     for workload in WORKLOADS {
         let (begun, requests) = (Instant::now(), run(workload)?.requests);
-        counts.push((counter.take()? - idle * begun.elapsed().as_secs_f64()) / requests);
+        counts.push((counter.take()? - idle * begun.elapsed().as_secs_f64()) / (share * requests));
     }
     Ok(counts)
 }
