@@ -116,6 +116,15 @@ impl DiskQueue {
         speed
     }
 
+    /// Times writes that follow one another, until the result is dropped, as if all were queued
+    /// now. Otherwise none of them would be overdue on a slow disk. Meanwhile the caller must wait
+    /// for nothing but the disk.
+    #[must_use]
+    pub fn time_series(&self) -> impl Send + use<> {
+        let ticket = lock(&self.timing).begin_series(Instant::now());
+        TimingGuard(Arc::clone(&self.timing), ticket)
+    }
+
     /// For how long the disk and the IO thread have had work since the start. Waits for neither.
     pub fn busy_times(&self) -> BusyTimes {
         BusyTimes {

@@ -133,6 +133,11 @@ impl Timing {
         Ticket { kind, number: self.next, units: 1 + (bytes / BYTES_PER_UNIT) as u64 }
     }
 
+    /// Begins a write that is no work of its own.
+    pub(crate) fn begin_series(&mut self, now: Instant) -> Ticket {
+        Ticket { units: 0, ..self.begin(AccessKind::Write, 0, now) }
+    }
+
     pub(crate) fn end(&mut self, Ticket { kind, number, units }: Ticket, now: Instant) {
         self.count_until(now);
         let requests = &mut self.kinds[kind as usize];

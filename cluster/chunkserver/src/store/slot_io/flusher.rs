@@ -36,6 +36,8 @@ const ROUND_WAIT: Range<Duration> = Duration::from_millis(50)..Duration::from_mi
 const BATCH: usize = 8;
 /// The same while somebody waits for the flusher. The rest of the queue is left to reads.
 const PRESSED_BATCH: usize = 48;
+/// Requests that are timed as one queue. A disk that needs `stall_after` for them may be sick.
+const SERIES: usize = 2 * PRESSED_BATCH;
 /// A round appends to the checksum log from so many checksums on, although nobody waits for them.
 /// That keeps the steps of a fold small.
 const APPEND_CHECKSUMS: usize = 2 * RECORD_ENTRIES;
@@ -131,8 +133,8 @@ impl Flusher {
             let written = self.write_checksums(pages_first).await?;
             each(io, io.slabs_of(&written), |slot| io.sync(slot)).await?;
         }
-        for batch in batches(io, &runs) {
-            despite_shortages(io, || write_runs(io, batch)).await?;
+        for series in runs.chunks(SERIES) {
+            write_series(io, series).await?;
         }
 
         let pages =
@@ -250,6 +252,22 @@ async fn despite_shortages<F: Future<Output = Result<(), StoreError>>>(
         io.progress.notify_waiters();
         tokio::time::sleep(RETRY).await;
     }
+}
+
+/// Writes runs in batches.
+async fn write_series(io: &SlotIo, runs: &[Run]) -> Result<(), StoreError> {
+    let mut _timed = Some(io.queue.time_series());
+    for batch in batches(io, runs) {
+        match write_runs(io, batch).await {
+            Err(StoreError::Short(_)) => {
+                // A wait for space or descriptors says nothing about the disk's speed.
+                _timed = None;
+                despite_shortages(io, || write_runs(io, batch)).await?;
+            }
+            done => done?,
+        }
+    }
+    Ok(())
 }
 
 /// Writes runs to their slots, from one buffer.

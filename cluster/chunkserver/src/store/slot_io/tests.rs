@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -116,6 +117,26 @@ impl Bench {
     fn until_a_round_has_begun(&self) {
         until("a round", || self.running.io.memory().buffer.gathered() == 0);
     }
+}
+
+#[test]
+fn a_slow_disk_is_overdue_although_each_batch_ends_in_time() {
+    const LIMIT: Duration = Duration::from_millis(300);
+    let (_dir, running) = serving(|queue| {
+        queue.with_faults(|access| async move {
+            tokio::time::sleep(LIMIT / 3).await;
+            Ok(access.bytes)
+        })
+    });
+
+    let (io, block) = (&running.io, Bytes::from(vec![1; BLOCK]));
+    let slots = take(&io.slabs, 6);
+    until("the disk is overdue", || {
+        for (slot, pair) in slots.iter().flat_map(|slot| (0..8).map(move |pair| (*slot, pair))) {
+            io.put(Address::new(slot, 2 * pair), &block, &[1]);
+        }
+        !io.queue.speed(LIMIT).overdue.is_zero()
+    });
 }
 
 #[test]
