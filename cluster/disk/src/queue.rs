@@ -4,7 +4,7 @@
 use crate::metrics::Metrics;
 use crate::request::{Done, Operation, PendingRequests, Request};
 use crate::service_time::{DiskSpeed, Timing};
-use crate::service_time::{TimingGuard, lock};
+use crate::service_time::{SeriesGuard, TimingGuard, lock};
 use crate::write_batch::{BatchOutcome, BatchReporter, FileWrite};
 use crate::{ALIGNMENT, AlignedBuffer};
 use bytes::{Buf, Bytes};
@@ -118,11 +118,11 @@ impl DiskQueue {
 
     /// Times writes that follow one another, until the result is dropped, as if all were queued
     /// now. Otherwise none of them would be overdue on a slow disk. Meanwhile the caller must wait
-    /// for nothing but the disk.
+    /// for nothing but the disk. A disk has one series at a time.
     #[must_use]
     pub fn time_series(&self) -> impl Send + use<> {
-        let ticket = lock(&self.timing).begin_series(Instant::now());
-        TimingGuard(Arc::clone(&self.timing), ticket)
+        lock(&self.timing).begin_series(Instant::now());
+        SeriesGuard(Arc::clone(&self.timing))
     }
 
     /// For how long the disk and the IO thread have had work since the start. Waits for neither.

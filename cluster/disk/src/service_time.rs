@@ -63,6 +63,14 @@ struct Begun {
     done: u64,
 }
 
+impl Begun {
+    /// Its age, and the service time since then, if `done` units have ended by now.
+    fn times(&self, done: u64, now: Instant) -> (Duration, Duration) {
+        let age = now.saturating_duration_since(self.since);
+        (age, age / (done - self.done + 1).min(PASSED_MAX) as u32)
+    }
+}
+
 /// The requests of one kind.
 #[derive(Default)]
 struct Requests {
@@ -76,9 +84,7 @@ struct Requests {
 impl Requests {
     /// The age of the oldest one, and the service time since it began.
     fn oldest(&self, now: Instant) -> Option<(Duration, Duration)> {
-        let Begun { since, done, .. } = self.pending.front()?;
-        let age = now.saturating_duration_since(*since);
-        Some((age, age / (self.done - done + 1).min(PASSED_MAX) as u32))
+        Some(self.pending.front()?.times(self.done, now))
     }
 
     fn silent_for(&self, now: Instant) -> Duration {
@@ -93,6 +99,8 @@ impl Requests {
 pub(crate) struct Timing {
     /// By [`AccessKind`].
     kinds: [Requests; 3],
+    /// Writes that follow one another. Reads share the disk with them, so their units count too.
+    series: Option<Begun>,
     next: u64,
     /// The period under way: its start, the time in which reads or writes were pending until
     /// `counted`, and the units that ended.
@@ -114,6 +122,7 @@ impl Timing {
         let (kinds, next, busy, units, busy_before, recent, past) = Default::default();
         Self {
             kinds,
+            series: None,
             next,
             period_since: now,
             counted: now,
@@ -133,9 +142,9 @@ impl Timing {
         Ticket { kind, number: self.next, units: 1 + (bytes / BYTES_PER_UNIT) as u64 }
     }
 
-    /// Begins a write that is no work of its own.
-    pub(crate) fn begin_series(&mut self, now: Instant) -> Ticket {
-        Ticket { units: 0, ..self.begin(AccessKind::Write, 0, now) }
+    /// Begins a series of writes, in place of an earlier one.
+    pub(crate) fn begin_series(&mut self, now: Instant) {
+        self.series = Some(Begun { number: 0, since: now, done: self.transferred() });
     }
 
     pub(crate) fn end(&mut self, Ticket { kind, number, units }: Ticket, now: Instant) {
@@ -166,7 +175,8 @@ impl Timing {
             self.end_period(now);
         }
 
-        let oldest = || self.transfers().iter().filter_map(|requests| requests.oldest(now));
+        let series = self.series.as_ref().map(|it| it.times(self.transferred(), now));
+        let oldest = || self.transfers().iter().filter_map(|it| it.oldest(now)).chain(series);
         let worst = |limit| oldest().filter(|(age, _)| *age >= limit).map(|(_, time)| time).max();
         let usual = self.usual().unwrap_or_default();
         let (recent, is_busy) = self.recent.unwrap_or((usual, false));
@@ -189,6 +199,11 @@ impl Timing {
     /// The reads and the writes.
     fn transfers(&self) -> &[Requests] {
         &self.kinds[..AccessKind::Sync as usize]
+    }
+
+    /// The units of all reads and writes that have ended.
+    fn transferred(&self) -> u64 {
+        self.transfers().iter().map(|requests| requests.done).sum()
     }
 
     fn count_until(&mut self, now: Instant) {
@@ -224,6 +239,15 @@ pub(crate) struct TimingGuard(pub(crate) Arc<Mutex<Timing>>, pub(crate) Ticket);
 impl Drop for TimingGuard {
     fn drop(&mut self) {
         lock(&self.0).end(self.1, Instant::now());
+    }
+}
+
+/// Times a series of writes until it is dropped.
+pub(crate) struct SeriesGuard(pub(crate) Arc<Mutex<Timing>>);
+
+impl Drop for SeriesGuard {
+    fn drop(&mut self) {
+        lock(&self.0).series = None;
     }
 }
 
@@ -292,6 +316,18 @@ mod tests {
         timing.end(write, now);
         let speed = timing.speed(LIMIT, now);
         assert_eq!((speed.overdue, speed.silent_for), (Duration::ZERO, Duration::ZERO));
+    }
+
+    #[test]
+    fn a_series_blames_no_write_for_the_reads_beside_it_and_hides_no_hang() {
+        let mut now = Instant::now();
+        let mut timing = Timing::new(now);
+        timing.begin_series(now);
+        let speed = serve(&mut timing, &mut now, 1, 4 * MS);
+        assert!((3 * MS..=4 * MS).contains(&speed.overdue), "{speed:?}");
+
+        timing.begin(AccessKind::Write, 512, now);
+        assert_eq!(timing.speed(LIMIT, now + LIMIT).overdue, LIMIT);
     }
 
     #[test]
