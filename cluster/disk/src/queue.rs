@@ -118,11 +118,16 @@ impl DiskQueue {
 
     /// Times writes that follow one another, until the result is dropped, as if all were queued
     /// now. Otherwise none of them would be overdue on a slow disk. Meanwhile the caller must wait
-    /// for nothing but the disk. A disk has one series at a time.
+    /// for nothing but the disk, or call [`DiskQueue::end_series`]. A disk has one series at a time.
     #[must_use]
     pub fn time_series(&self) -> impl Send + use<> {
         lock(&self.timing).begin_series(Instant::now());
         SeriesGuard(Arc::clone(&self.timing))
+    }
+
+    /// Ends the series early, if there is one.
+    pub fn end_series(&self) {
+        lock(&self.timing).end_series();
     }
 
     /// For how long the disk and the IO thread have had work since the start. Waits for neither.

@@ -55,40 +55,51 @@ pub(crate) struct Ticket {
     units: u64,
 }
 
-/// When a request began.
+/// When a request or a series began.
 struct Begun {
-    number: u64,
     since: Instant,
-    /// [`Requests::done`] at that time.
+    /// The units that had ended at that time.
     done: u64,
 }
 
+/// How long a request or a series has waited, and the service time since it began.
+#[derive(Clone, Copy)]
+struct Wait {
+    age: Duration,
+    service_time: Duration,
+}
+
 impl Begun {
-    /// Its age, and the service time since then, if `done` units have ended by now.
-    fn times(&self, done: u64, now: Instant) -> (Duration, Duration) {
+    /// `done` units have ended by now.
+    fn wait(&self, done: u64, now: Instant) -> Wait {
         let age = now.saturating_duration_since(self.since);
-        (age, age / (done - self.done + 1).min(PASSED_MAX) as u32)
+        Wait { age, service_time: age / (done - self.done + 1).min(PASSED_MAX) as u32 }
     }
+}
+
+/// The request of a [`Ticket`].
+struct Pending {
+    number: u64,
+    begun: Begun,
 }
 
 /// The requests of one kind.
 #[derive(Default)]
 struct Requests {
     /// Oldest first.
-    pending: VecDeque<Begun>,
+    pending: VecDeque<Pending>,
     /// Units of work that have ended.
     done: u64,
     last_end: Option<Instant>,
 }
 
 impl Requests {
-    /// The age of the oldest one, and the service time since it began.
-    fn oldest(&self, now: Instant) -> Option<(Duration, Duration)> {
-        Some(self.pending.front()?.times(self.done, now))
+    fn oldest(&self, now: Instant) -> Option<Wait> {
+        Some(self.pending.front()?.begun.wait(self.done, now))
     }
 
     fn silent_for(&self, now: Instant) -> Duration {
-        let since = self.pending.front().map(|oldest| oldest.since);
+        let since = self.pending.front().map(|oldest| oldest.begun.since);
         since.map_or(Duration::ZERO, |since| {
             now.saturating_duration_since(since.max(self.last_end.unwrap_or(since)))
         })
@@ -138,13 +149,18 @@ impl Timing {
         self.count_until(now);
         self.next += 1;
         let requests = &mut self.kinds[kind as usize];
-        requests.pending.push_back(Begun { number: self.next, since: now, done: requests.done });
+        let begun = Begun { since: now, done: requests.done };
+        requests.pending.push_back(Pending { number: self.next, begun });
         Ticket { kind, number: self.next, units: 1 + (bytes / BYTES_PER_UNIT) as u64 }
     }
 
     /// Begins a series of writes, in place of an earlier one.
     pub(crate) fn begin_series(&mut self, now: Instant) {
-        self.series = Some(Begun { number: 0, since: now, done: self.transferred() });
+        self.series = Some(Begun { since: now, done: self.transferred() });
+    }
+
+    pub(crate) fn end_series(&mut self) {
+        self.series = None;
     }
 
     pub(crate) fn end(&mut self, Ticket { kind, number, units }: Ticket, now: Instant) {
@@ -175,9 +191,9 @@ impl Timing {
             self.end_period(now);
         }
 
-        let series = self.series.as_ref().map(|it| it.times(self.transferred(), now));
+        let series = self.series.as_ref().map(|it| it.wait(self.transferred(), now));
         let oldest = || self.transfers().iter().filter_map(|it| it.oldest(now)).chain(series);
-        let worst = |limit| oldest().filter(|(age, _)| *age >= limit).map(|(_, time)| time).max();
+        let worst = |limit| oldest().filter(|it| it.age >= limit).map(|it| it.service_time).max();
         let usual = self.usual().unwrap_or_default();
         let (recent, is_busy) = self.recent.unwrap_or((usual, false));
         let of_syncs =
@@ -247,7 +263,7 @@ pub(crate) struct SeriesGuard(pub(crate) Arc<Mutex<Timing>>);
 
 impl Drop for SeriesGuard {
     fn drop(&mut self) {
-        lock(&self.0).series = None;
+        lock(&self.0).end_series();
     }
 }
 

@@ -88,7 +88,8 @@ const OWN: &[&str] = &[
     "volume.encrypted",
     "fault.crash_at_members",
     "fault.crash_at_stall",
-    // Something else closes a reservation before a vote, a truncation or a stop in nearly all runs.
+    // The causes `Vote`, `Truncation` and `Stop` are not required: in nearly all runs, something
+    // else has closed the reservation before them.
     "fault.cut_at_takeover.Append",
     "fault.cut_at_takeover.Batch",
     "fault.cut_at_takeover.Checkpoint",

@@ -131,20 +131,17 @@ impl Flusher {
 
         if !pages_first.is_empty() {
             let written = self.write_checksums(pages_first).await?;
-            each(io, io.slabs_of(&written), |slot| io.sync(slot)).await?;
+            sync_slabs(io, io.slabs_of(&written)).await?;
         }
-        for series in runs.chunks(SERIES) {
-            write_series(io, series).await?;
-        }
+        in_series(io, &runs, |batch| despite_shortages(io, move || write_runs(io, batch))).await?;
 
         let pages =
             BTreeSet::from_iter(barriers.iter().flat_map(|barrier| barrier.pages.iter().copied()));
         if !pages.is_empty() || io.memory().unlogged() >= APPEND_CHECKSUMS {
             self.write_checksums(pages).await?;
         }
-        each(io, self.early_pages(), |page| write_page(io, page)).await?;
-        each(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone()), |slot| io.sync(slot))
-            .await?;
+        write_pages(io, self.early_pages()).await?;
+        sync_slabs(io, barriers.iter().flat_map(|barrier| barrier.slabs.clone())).await?;
 
         io.measure(&io.memory());
         io.progress.notify_waiters();
@@ -163,7 +160,7 @@ impl Flusher {
     ) -> Result<BTreeSet<Page>, StoreError> {
         let io = &*self.io;
         let Some(log) = &mut self.log else {
-            each(io, pages.iter().copied(), |page| write_page(io, page)).await?;
+            write_pages(io, pages.iter().copied()).await?;
             return Ok(pages);
         };
 
@@ -172,14 +169,15 @@ impl Flusher {
         let mut rest = &unlogged[..];
         while !rest.is_empty() {
             let due = log.due_pages();
-            each(io, due.iter().copied(), |page| write_page(io, page)).await?;
-            each(io, io.slabs_of(&due), |slot| io.sync(slot)).await?;
+            write_pages(io, due.iter().copied()).await?;
+            sync_slabs(io, io.slabs_of(&due)).await?;
             log.folded();
 
             let (at, records) = log.append(&mut rest, io.slabs.level());
+            let (file, data) = (&log.file, &records);
             let append =
-                async |()| Ok(io.queue.write_durable(&log.file, at, records.clone()).await?);
-            each(io, [()], |()| append(())).await?;
+                || async move { Ok(io.queue.write_durable(file, at, data.clone()).await?) };
+            despite_shortages(io, append).await?;
             io.metrics.logged_bytes.inc_by(records.len() as u64);
         }
         Ok(BTreeSet::new())
@@ -213,20 +211,53 @@ async fn until_due(io: &SlotIo) {
     let _ = tokio::time::timeout(rand::random_range(ROUND_WAIT), gathering).await;
 }
 
-/// Does `work` for all items, several at a time.
-fn each<'a, T: Copy + Send + Sync + 'a, F: Future<Output = Result<(), StoreError>> + Send>(
-    io: &'a SlotIo,
-    items: impl IntoIterator<Item = T>,
-    work: impl Fn(T) -> F + Copy + Send + Sync + 'a,
-) -> BoxFuture<'a, Result<(), StoreError>> {
-    let items = Vec::from_iter(items);
+/// Syncs the slabs of these slots. Syncs are not timed as a series: a healthy one may take long.
+fn sync_slabs(
+    io: &SlotIo,
+    slots: impl IntoIterator<Item = Slot>,
+) -> BoxFuture<'_, Result<(), StoreError>> {
+    let slots = Vec::from_iter(slots);
     Box::pin(async move {
-        for batch in batches(io, &items) {
-            try_join_all(batch.iter().map(|&item| despite_shortages(io, move || work(item))))
-                .await?;
+        for batch in batches(io, &slots) {
+            at_once(io, batch, |slot| io.sync(slot)).await?;
         }
         Ok(())
     })
+}
+
+fn write_pages(
+    io: &SlotIo,
+    pages: impl IntoIterator<Item = Page>,
+) -> BoxFuture<'_, Result<(), StoreError>> {
+    let pages = Vec::from_iter(pages);
+    Box::pin(async move {
+        in_series(io, &pages, |batch| at_once(io, batch, |page| write_page(io, page))).await
+    })
+}
+
+/// Has `write` write the items in batches, and times those as series.
+async fn in_series<'a, T, F: Future<Output = Result<(), StoreError>>>(
+    io: &'a SlotIo,
+    items: &'a [T],
+    write: impl Fn(&'a [T]) -> F,
+) -> Result<(), StoreError> {
+    for series in items.chunks(SERIES) {
+        let _timed = io.queue.time_series();
+        for batch in batches(io, series) {
+            write(batch).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Does `work` for all items of a batch.
+async fn at_once<T: Copy, F: Future<Output = Result<(), StoreError>>>(
+    io: &SlotIo,
+    batch: &[T],
+    work: impl Fn(T) -> F + Copy,
+) -> Result<(), StoreError> {
+    let all = Vec::from_iter(batch.iter().map(|&item| despite_shortages(io, move || work(item))));
+    try_join_all(all).await.map(drop)
 }
 
 /// Splits the items. The size of each batch is decided when it is taken.
@@ -250,24 +281,14 @@ async fn despite_shortages<F: Future<Output = Result<(), StoreError>>>(
         };
         _waiting = Some(io.waits.enter(shortage));
         io.progress.notify_waiters();
-        tokio::time::sleep(RETRY).await;
+        pause(io).await;
     }
 }
 
-/// Writes runs in batches.
-async fn write_series(io: &SlotIo, runs: &[Run]) -> Result<(), StoreError> {
-    let mut _timed = Some(io.queue.time_series());
-    for batch in batches(io, runs) {
-        match write_runs(io, batch).await {
-            Err(StoreError::Short(_)) => {
-                // A wait for space or descriptors says nothing about the disk's speed.
-                _timed = None;
-                despite_shortages(io, || write_runs(io, batch)).await?;
-            }
-            done => done?,
-        }
-    }
-    Ok(())
+/// Waits before the next attempt. That says nothing about the disk's speed, so the series ends.
+async fn pause(io: &SlotIo) {
+    io.queue.end_series();
+    tokio::time::sleep(RETRY).await;
 }
 
 /// Writes runs to their slots, from one buffer.
@@ -333,7 +354,7 @@ async fn unchanged_sums(io: &SlotIo, page: Page) -> Result<Box<[u32; PAGE_SUMS]>
 
         match io.read_page(page).await? {
             Some(sums) => return Ok(sums),
-            None if tries < PAGE_TRIES => tokio::time::sleep(RETRY).await,
+            None if tries < PAGE_TRIES => pause(io).await,
             None => {}
         }
     }

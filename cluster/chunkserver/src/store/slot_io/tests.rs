@@ -10,9 +10,9 @@ use spline_types::{ClusterLevel, Level};
 use std::future::ready;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -117,6 +117,35 @@ impl Bench {
     fn until_a_round_has_begun(&self) {
         until("a round", || self.running.io.memory().buffer.gathered() == 0);
     }
+}
+
+#[test]
+fn pages_of_checksums_are_timed_as_a_series() {
+    let (read_began, is_writing) = (Arc::new(OnceLock::new()), Arc::new(AtomicBool::new(false)));
+    let shared = (Arc::clone(&read_began), Arc::clone(&is_writing));
+    let bench = Bench::new(move |access| {
+        let (read_began, is_writing) = shared.clone();
+        async move {
+            if access.kind == AccessKind::Write {
+                is_writing.store(true, Ordering::Relaxed);
+                std::future::pending::<()>().await;
+            }
+            read_began.get_or_init(Instant::now);
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            Ok(access.bytes)
+        }
+    });
+
+    let io = &bench.running.io;
+    io.set_sums(bench.at, &[1]);
+    let pages = BTreeSet::from([bench.at.page()]);
+    let mut persisting = Box::pin(io.persist(&pages));
+    assert!((&mut persisting).now_or_never().is_none());
+    until("the page is written", || is_writing.load(Ordering::Relaxed));
+
+    // The write alone is younger than this.
+    let limit = read_began.get().expect("the page was read first").elapsed();
+    assert!(!io.queue.speed(limit).overdue.is_zero());
 }
 
 #[test]
@@ -230,6 +259,10 @@ fn a_disk_without_space_delays_the_flusher_and_loses_nothing() {
     (0..3).for_each(|block| bench.put(block, 1));
     assert!(matches!(bench.persist(), Err(StoreError::Short(Shortage::Space))));
     assert_eq!((bench.read(3).0, bench.on_disk()), (vec![1; 3], 0));
+
+    // A series that went on during the pauses would always show.
+    let queue = &bench.running.io.queue;
+    until("the disk is not blamed", || queue.speed(Duration::ZERO).current.is_zero());
 
     is_full.store(false, Ordering::Relaxed);
     until("a checkpoint", || bench.persist().is_ok());
