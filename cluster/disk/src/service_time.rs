@@ -16,7 +16,7 @@ const BYTES_PER_UNIT: usize = 128 << 10;
 const PERIOD: Duration = Duration::from_secs(1);
 /// A request that others pass is blamed on so many of them at most. One that is stuck alone then
 /// shows after some seconds.
-const PASSED_MAX: u64 = 1024;
+const PASSED_MAX: u32 = 1024;
 /// What a period with work leaves of the weight of earlier ones. The usual service time is thus
 /// that of about a minute of work.
 const DECAY: f64 = 63.0 / 64.0;
@@ -70,10 +70,10 @@ struct Wait {
 }
 
 impl Begun {
-    /// `done` units have ended by now.
-    fn wait(&self, done: u64, now: Instant) -> Wait {
+    /// `done` units have ended by now. The wait is blamed on `blamed_max` of them at most.
+    fn wait(&self, done: u64, blamed_max: u32, now: Instant) -> Wait {
         let age = now.saturating_duration_since(self.since);
-        Wait { age, service_time: age / (done - self.done + 1).min(PASSED_MAX) as u32 }
+        Wait { age, service_time: age / (done - self.done + 1).min(blamed_max.into()) as u32 }
     }
 }
 
@@ -95,7 +95,7 @@ struct Requests {
 
 impl Requests {
     fn oldest(&self, now: Instant) -> Option<Wait> {
-        Some(self.pending.front()?.begun.wait(self.done, now))
+        Some(self.pending.front()?.begun.wait(self.done, PASSED_MAX, now))
     }
 
     fn silent_for(&self, now: Instant) -> Duration {
@@ -191,7 +191,8 @@ impl Timing {
             self.end_period(now);
         }
 
-        let series = self.series.as_ref().map(|it| it.wait(self.transferred(), now));
+        // A series goes through the queue many times, so any number of units may pass it.
+        let series = self.series.as_ref().map(|it| it.wait(self.transferred(), u32::MAX, now));
         let oldest = || self.transfers().iter().filter_map(|it| it.oldest(now)).chain(series);
         let worst = |limit| oldest().filter(|it| it.age >= limit).map(|it| it.service_time).max();
         let usual = self.usual().unwrap_or_default();
@@ -344,6 +345,15 @@ mod tests {
 
         timing.begin(AccessKind::Write, 512, now);
         assert_eq!(timing.speed(LIMIT, now + LIMIT).overdue, LIMIT);
+    }
+
+    #[test]
+    fn a_series_behind_a_long_queue_does_not_make_a_disk_slow() {
+        let mut now = Instant::now();
+        let mut timing = Timing::new(now);
+        timing.begin_series(now);
+        let speed = (0..4).map(|_| serve(&mut timing, &mut now, 200, MS)).last().expect("has run");
+        assert!(speed.overdue <= MS, "{speed:?}");
     }
 
     #[test]

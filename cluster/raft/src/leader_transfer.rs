@@ -34,6 +34,8 @@ pub(crate) async fn run(host: Weak<HostState>) {
         let Some(host) = host.upgrade() else { return };
         if asleep.elapsed() > LOOK_EVERY + host.health.thresholds().stall_after / 2 {
             host.health.note_pause();
+            // Requests end soon after a pause, but a series would go on and count it.
+            host.wal.queue().end_series();
         }
 
         let own = suspicion(&host);

@@ -87,3 +87,19 @@ fn the_leader_transfers_and_serves_no_stale_read() {
         until("it to catch up", || (nodes[0].shared.value(1)? == "new").then_some(()));
     });
 }
+
+#[test]
+fn a_pause_of_the_process_is_not_counted_for_a_series_of_writes() {
+    let (dirs, thread) = (dirs(1), IoThread::start("io", Engine::Threads).unwrap());
+    let queue = thread.queue();
+    let node = Node::start_with(&dirs[0], NodeId(1), None, |config| {
+        config.wal.queue = Some(queue.clone());
+    });
+
+    let _series = queue.time_series();
+    let pause = || async { std::thread::sleep(2 * Thresholds::default().stall_after) };
+    until("the series to end", || {
+        node.run(queue.runtime().spawn(pause())).unwrap();
+        node.host.disk_speed().current.is_zero().then_some(())
+    });
+}

@@ -8,7 +8,7 @@
 
 use super::checksum_log::{ChecksumLog, RECORD_ENTRIES};
 use super::write_buffer::{Round, Run};
-use super::{BLOCK, CHANGED_BYTES, Page, SlotIo};
+use super::{BLOCK, CHANGED_BYTES, Page, Slab, SlotIo};
 use crate::blocking::blocking;
 use crate::store::StoreError;
 use crate::store::block_address::PAGE_SUMS;
@@ -291,6 +291,16 @@ async fn pause(io: &SlotIo) {
     tokio::time::sleep(RETRY).await;
 }
 
+/// Returns the slab of a slot, unless it is deleted, which happens only if nothing names its slots.
+/// If its file is closed, the series ends: opening it waits for a thread, not for the disk.
+fn slab_to_write(io: &SlotIo, slot: Slot) -> Option<Arc<Slab>> {
+    let slab = io.slabs.find(slot)?;
+    if slab.file().is_none() {
+        io.queue.end_series();
+    }
+    Some(slab)
+}
+
 /// Writes runs to their slots, from one buffer.
 async fn write_runs(io: &SlotIo, runs: &[Run]) -> Result<(), StoreError> {
     let blocks = || runs.iter().flat_map(|run| &run.blocks);
@@ -301,8 +311,7 @@ async fn write_runs(io: &SlotIo, runs: &[Run]) -> Result<(), StoreError> {
     let (mut slabs, mut writes) = (Vec::with_capacity(runs.len()), Vec::with_capacity(runs.len()));
     for Run { first, blocks } in runs {
         let data = rest.split_to(blocks.len() * BLOCK);
-        // A slab is deleted only if nothing names its slots.
-        let Some(slab) = io.slabs.find(first.slot()) else { continue };
+        let Some(slab) = slab_to_write(io, first.slot()) else { continue };
         let file = io.slabs.file(&slab).await?;
         writes.push(FileWrite { file, at: slab.block_at(*first), data });
         slabs.push(slab);
@@ -321,7 +330,7 @@ async fn write_page(io: &SlotIo, page: Page) -> Result<(), StoreError> {
     if io.memory().sums.changes().count_of(page) == 0 {
         return Ok(());
     }
-    let Some(slab) = io.slabs.find(page.first_slot()) else {
+    let Some(slab) = slab_to_write(io, page.first_slot()) else {
         io.memory().sums.abandon(page);
         return Ok(());
     };
