@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 tokio::task_local! {
     static WAITS: Waits;
+    /// The wait that the request of this task began in the fast path.
+    static EARLIER: Option<Arc<Wait>>;
 }
 
 /// A request whose first attempt has failed. It counts until it is dropped.
@@ -85,6 +87,11 @@ impl Waits {
         copyset: Option<CopysetId>,
         since: Instant,
     ) -> Arc<Wait> {
+        let earlier = EARLIER.try_with(Option::clone).ok().flatten();
+        if let Some(wait) = earlier.filter(|it| (it.volume, it.copyset) == (volume, copyset)) {
+            return wait;
+        }
+
         let wait = Arc::new(Wait { volume, copyset, since, silent: Mutex::default() });
         self.add(&wait);
         // Usually nobody watches.
@@ -111,6 +118,15 @@ impl Waits {
 }
 
 impl Wait {
+    /// Runs the rest of a request, whose further failures are noted in `earlier`. A second wait
+    /// would be younger, so the status would keep naming the first cause.
+    pub(crate) fn resume<F: Future>(
+        earlier: Option<Arc<Self>>,
+        rest: F,
+    ) -> impl Future<Output = F::Output> {
+        EARLIER.scope(earlier, rest)
+    }
+
     pub(crate) fn note(&self, silent: SilentServer) {
         *self.silent.lock() = Some(silent);
     }
@@ -137,6 +153,25 @@ mod tests {
             wait.silent.lock().is_some()
         };
         assert_eq!([2, 1].map(is_silent_after), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resumed_request_shows_its_whole_wait_and_its_latest_cause() {
+        let (waits, volume, copyset) = (Waits::default(), VolumeId::new(1), CopysetId::new(7));
+        let silent =
+            |is_unreached| SilentServer { chunkserver: ChunkserverId::new(1), is_unreached };
+        let first = waits.begin(volume, Some(copyset), Instant::now());
+        first.note(silent(false));
+
+        let time = Duration::from_secs(1);
+        let rest = async {
+            tokio::time::sleep(time).await;
+            let wait = waits.begin(volume, Some(copyset), Instant::now());
+            wait.note(silent(true));
+            waits.by_volume()
+        };
+        let [oldest] = Wait::resume(Some(first), rest).await[..] else { panic!("one waits") };
+        assert_eq!((oldest.time, oldest.silent), (time, Some(silent(true))));
     }
 
     #[tokio::test(start_paused = true)]

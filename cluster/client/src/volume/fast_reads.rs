@@ -8,7 +8,7 @@
 
 use super::clone_layers::one_layer::{OneLayer, Source};
 use super::local_replica::{GrantRequest, LocalRead, READ_LIMIT, SILENCE};
-use super::{ChunkView, Session, SilentServer};
+use super::{ChunkView, Session, SilentServer, Wait};
 use crate::encryption::{decrypted, whole_units};
 use crate::retry::{Backoff, Outcome, Reason, Step, judge};
 use crate::span::Span;
@@ -318,7 +318,7 @@ impl Session<Transport> {
     /// Executes a read for which the fast path has no data.
     pub(crate) async fn repeat(&self, ended: EndedRead) -> Result<Bytes, Fault> {
         let FastRead { span, started, .. } = ended.read;
-        let _wait = match ended.setback {
+        let wait = match ended.setback {
             // The status shows the whole wait, and its cause.
             Some(Setback::Silent(chunkserver)) => {
                 let wait = self.waits.begin(span.chunk.volume, Some(span.copyset), started);
@@ -332,7 +332,9 @@ impl Session<Transport> {
             }
             None => None,
         };
-        self.execute_since(Some(started), SpacePriority::Guest, span, Vec::new()).await?.into_data()
+
+        let rest = self.execute_since(Some(started), SpacePriority::Guest, span, Vec::new());
+        Wait::resume(wait, rest).await?.into_data()
     }
 }
 
