@@ -47,7 +47,9 @@ impl MetaState {
         });
         self.counters.founded_at = self.counters.founded_at.max(Level::MANAGED);
 
-        for volume in self.volumes.values_mut() {
+        // Deleted volumes too: a catalogue lacks their segments, and the inventory passes over a
+        // volume whose writer was heard.
+        for volume in self.volumes.values_mut().chain(self.snapshots.retired.values_mut()) {
             let is_unheard = volume.writer == Some(Writer::Unheard)
                 && (volume.epoch.get() <= self.counters.epoch_floor || has_unopened_epoch(volume));
             volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);

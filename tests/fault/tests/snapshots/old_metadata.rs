@@ -7,12 +7,13 @@ use spline_fault::volume_io::{close, content, start, write};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, tool, wait_until};
+use spline_types::limits::SEGMENT_BYTES;
+use std::ffi::OsStr;
 use std::fs;
-use std::path::Path;
 
 const SIZE: usize = 1 << 20;
 
-pub(crate) fn restore(cluster: &mut Cluster, source: &Path) -> anyhow::Result<()> {
+pub(crate) fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     fs::remove_dir_all(cluster.metadata_dir(0))?;
     tool::run(cluster.mds.command().arg("restore").arg(source))?;
@@ -100,7 +101,7 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
             .flatten()
             .find(|file| is_aside(&file.file_name().to_string_lossy())))
     })?;
-    restore(&mut cluster, &catalogue.path())?;
+    restore(&mut cluster, catalogue.path())?;
     has_snapshots(&cluster, &["old", "new"])?;
     close(&cluster, open)?;
     for (name, first, rest) in [("open", 6, 3), ("closed", 5, 2), ("untouched", 3, 3)] {
@@ -112,4 +113,45 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     }
     cluster.spline(&["snapshot", "rollback", "disk@old", "--force"])?;
     reads(&cluster, "disk", 2, 2)
+}
+
+/// For each change, the metadata server has a unit test of this.
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_catalogue_brings_back_a_deleted_parent_that_was_open_in_an_earlier_restore()
+    -> anyhow::Result<()> {
+        // Several, because a segment that is not found may get its old copysets by chance.
+        const SEGMENTS: u64 = 6;
+        let offsets = || (0..SEGMENTS).map(|segment| segment * SEGMENT_BYTES);
+        let mut cluster = start()?;
+        let (copy, catalogue) = (cluster.dir().join("copy"), cluster.data_dir(0).join("catalogue"));
+
+        let parent = cluster.serve("parent", &(SEGMENTS * SEGMENT_BYTES).to_string())?;
+        offsets().try_for_each(|offset| parent.connect()?.write(offset, &[7; 4096]))?;
+        cluster.spline(&["mds", "backup", &copy.to_string_lossy()])?;
+        restore(&mut cluster, &copy)?;
+
+        cluster.spline(&["snapshot", "create", "parent@gold"])?;
+        cluster.spline(&["clone", "parent@gold", "clone"])?;
+        close(&cluster, parent)?;
+        cluster.spline(&["volume", "rm", "parent", "--snapshots", "keep", "--yes"])?;
+        cluster.spline(&["volume", "rename", "probe", "newest"])?;
+        wait_until("the catalogue", RECOVERY_LIMIT, || {
+            Ok(String::from_utf8_lossy(&fs::read(&catalogue)?).find("newest"))
+        })?;
+
+        restore(&mut cluster, "--from-chunkservers")?;
+        for name in ["clone", "parent@gold"] {
+            let export = cluster.export(name, true)?;
+            for offset in offsets() {
+                ensure!(
+                    export.connect()?.read(offset, 4096)? == [7; 4096],
+                    "{name} offset={offset}"
+                );
+            }
+        }
+        Ok(())
+    }
 }

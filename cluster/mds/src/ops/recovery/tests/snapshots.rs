@@ -377,3 +377,15 @@ fn ids_of_tasks_stay_exact_as_numbers_of_json() {
     plan(&mut rig, TaskCommand::Start(Work::Flatten(B)));
     assert!(rig.state.task_table().last().0 < 1 << 53);
 }
+
+#[test]
+fn a_catalogue_finds_the_data_of_a_deleted_volume_that_was_open_in_an_earlier_restore() {
+    let (key, row) = volume(2, r#"{"era":4,"deleted":true}"#);
+    let deleted = (key, row.replace(r#""epoch":5"#, r#""epoch":5,"writer":"heard""#));
+
+    // The rows lack segment 1, as those of a catalogue lack all.
+    let mut holdings = leader(2, &[(2, 5, 1, 1)]);
+    holdings.inventories[0].pasts.push(past(4, 4, &[1]));
+    let rig = end(rig(&[deleted]), holdings);
+    assert_eq!(rig.segment(2)[0], 2);
+}
