@@ -18,7 +18,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
 use slab::Slab;
 use spline_types::space::SpacePriority;
-use spline_types::{ChunkOp, ChunkserverId, Fault};
+use spline_types::{ChunkOp, ChunkserverId, CopysetId, Fault};
 use spline_wire::chunk_messages::{ReadMode, RequestTerms};
 use spline_wire::{CallError, PostedCall, Replied, ReplyList};
 use std::collections::VecDeque;
@@ -60,7 +60,7 @@ pub struct EndedRead {
 #[derive(Clone, Copy, Debug)]
 enum Setback {
     /// It has not answered.
-    Silent(ChunkserverId),
+    Silent { chunkserver: ChunkserverId, copyset: CopysetId },
     /// It has asked for a pause.
     Overloaded,
 }
@@ -274,7 +274,9 @@ impl FastReads {
                     }
                     Step::Elsewhere { reason, leader_hint } => {
                         let is_silent = matches!(reason, Reason::Lost | Reason::Deadline);
-                        setback = is_silent.then_some(Setback::Silent(*server));
+                        let silent =
+                            Setback::Silent { chunkserver: *server, copyset: span.copyset };
+                        setback = is_silent.then_some(silent);
                         session.metrics.retried(reason);
                         session.turn_from(span.copyset, *server, leader_hint);
                         None
@@ -283,7 +285,7 @@ impl FastReads {
             }
         };
         // The general path measures only its own time, which would hide a silent server.
-        if body.is_some() || matches!(setback, Some(Setback::Silent(_))) {
+        if body.is_some() || matches!(setback, Some(Setback::Silent { .. })) {
             session.metrics.answered(span.op, read.started.elapsed());
         }
 
@@ -320,8 +322,8 @@ impl Session<Transport> {
         let FastRead { span, started, .. } = ended.read;
         let wait = match ended.setback {
             // The status shows the whole wait, and its cause.
-            Some(Setback::Silent(chunkserver)) => {
-                let wait = self.waits.begin(span.chunk.volume, Some(span.copyset), started);
+            Some(Setback::Silent { chunkserver, copyset }) => {
+                let wait = self.waits.begin(span.chunk.volume, Some(copyset), started);
                 wait.note(SilentServer { chunkserver, is_unreached: false });
                 Some(wait)
             }
