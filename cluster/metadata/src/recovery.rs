@@ -134,12 +134,12 @@ impl MetaState {
     /// Whether a recovery report must be repeated, because it names a copyset that the inventory
     /// has yet to find. One that it never finds is lost.
     pub fn is_early(&self, told: &RecoveryReport) -> bool {
-        self.is_recovering()
-            && told
-                .segments
-                .values()
-                .flatten()
-                .any(|copyset| self.copyset(CopysetId::new(*copyset)).is_none())
+        self.is_recovering() && self.lacks_copyset_of(told)
+    }
+
+    fn lacks_copyset_of(&self, told: &RecoveryReport) -> bool {
+        let mut copysets = told.segments.values().flatten();
+        copysets.any(|copyset| self.copyset(CopysetId::new(*copyset)).is_none())
     }
 
     /// Refuses commands that must not be based on old rows.
@@ -300,7 +300,12 @@ impl MetaState {
         let is_nameless = volume.name == self.found_name(volume.id)?;
         volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
         (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
-        volume.writer = Some(if self.is_early(told) { Writer::Unheard } else { Writer::Heard });
+
+        // A segment with a lost copyset has no true row, and the gateway goes on writing to its
+        // other copysets. Builds below level 7 overlook that, and all must apply a command alike.
+        let lacks_segments =
+            self.is_early(told) || (self.level() >= Level::SPACE && self.lacks_copyset_of(told));
+        volume.writer = Some(if lacks_segments { Writer::Unheard } else { Writer::Heard });
 
         // Afterwards, operators may have changed names and limits.
         if !self.is_recovering() && !is_nameless {

@@ -478,3 +478,17 @@ fn the_trash_of_a_backup_comes_back_because_it_may_be_in_use() {
     let found = rig.state.volume(VolumeId::new(5)).expect("exists");
     assert_eq!(found.attributes.labels["deleted-as"], "b");
 }
+
+#[test]
+fn a_volume_whose_gateway_names_a_lost_copyset_is_counted_again() {
+    const LOST: u32 = 9;
+    let mut rig = Rig::new();
+    rig.hear(leader(1, &[(2, 5, 1, 1)]));
+    rig.conclude();
+    rig.state.apply(&Command::RaiseLevel { level: Level::SPACE, force: true }).expect("raised");
+
+    rig.log(recovery_report(2, 5, "a", &[1, LOST]));
+    assert!(rig.state.is_unheard(rig.volume(2)));
+    rig.log(recovery_report(2, 5, "a", &[1]));
+    assert!(!rig.state.is_unheard(rig.volume(2)));
+}
