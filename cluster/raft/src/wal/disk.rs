@@ -104,6 +104,10 @@ impl Directory {
             Err(TryLockError::WouldBlock) => return Err(WalError::InUse(path.to_owned())),
             Err(TryLockError::Error(error)) => return Err(failed("lock directory")(error)),
         }
+
+        // A process that was killed may have made a segment without syncing its name.
+        sync_directory(path).map_err(failed("sync directory"))?;
+
         let mode = match mode {
             Some(mode) => mode,
             None => probe(&path.join(PROBE_FILE)).map_err(failed("probe direct io"))?,

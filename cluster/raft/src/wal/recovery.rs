@@ -9,6 +9,7 @@
 //! recycled segment's earlier use has an older generation and does not count.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -313,9 +314,9 @@ fn replay_control(owner: &mut Group, record: &Record, generation: u64) {
     }
 }
 
-/// Sorts the chain's segments by state and finds where to continue writing. The last batch is
-/// written again. If its sync failed before the restart, it may only be in a cache, and a power cut
-/// would lose it.
+/// Sorts the chain's segments by state and finds where to continue writing. The last batch and the
+/// headers of ready segments are written again. If their sync failed or never ran before the
+/// restart, they may only be in a cache, and a power cut would lose them.
 fn sort_segments(
     chain: Vec<Run>,
     segments: &mut Segments,
@@ -327,7 +328,7 @@ fn sort_segments(
     for (at, run) in chain.into_iter().enumerate() {
         if run.first.is_some() {
             if Some(at) == last {
-                rewrite(&run)?;
+                rewrite(&run.segment, run.last..run.end)?;
                 sequence = run.next;
                 cursor = Some(Cursor { segment: run.segment.clone(), offset: run.end });
             }
@@ -335,6 +336,7 @@ fn sort_segments(
         } else if last.is_none_or(|last| at > last)
             && run.segment.file.bytes() == config.segment_bytes
         {
+            rewrite(&run.segment, 0..SEGMENT_HEADER as u64)?;
             segments.ready.push_back(run.segment);
         } else {
             segments.free.push(run.segment);
@@ -343,11 +345,8 @@ fn sort_segments(
     Ok((sequence, cursor))
 }
 
-fn rewrite(run: &Run) -> Result<(), WalError> {
-    let mut batch = AlignedBuffer::zeroed((run.end - run.last) as usize);
-    let file = &run.segment.file;
-    file.read_at(batch.as_mut(), run.last)
-        .map_err(io_failed("read last batch", &run.segment.name))?;
-    file.write_durable(batch.as_ref(), run.last)
-        .map_err(io_failed("write last batch", &run.segment.name))
+fn rewrite(Segment { file, name, .. }: &Segment, range: Range<u64>) -> Result<(), WalError> {
+    let mut bytes = AlignedBuffer::zeroed((range.end - range.start) as usize);
+    file.read_at(bytes.as_mut(), range.start).map_err(io_failed("read segment", name))?;
+    file.write_durable(bytes.as_ref(), range.start).map_err(io_failed("rewrite segment", name))
 }

@@ -50,6 +50,25 @@ fn a_failed_write_poisons_for_good() {
 }
 
 #[test]
+fn a_header_that_a_killed_process_has_not_synced_outlasts_a_later_power_cut() {
+    const ENTRIES: u64 = 8;
+    let (disk, wal) = empty_log();
+    append(&wal, 1, 0, 100).blocking_recv().unwrap().unwrap();
+    disk.settle();
+    drop(wal);
+    assert!(disk.unsync_spare_headers() > 0);
+
+    // More than a segment holds.
+    let (wal, _) = open(&disk, config()).unwrap();
+    for index in 1..ENTRIES {
+        append(&wal, 1, index, 3000).blocking_recv().unwrap().unwrap();
+    }
+
+    let (wal, recovered) = open(&SimDisk::new(disk.image()), config()).unwrap();
+    assert_eq!(Model::of(&wal, &recovered).0[&1].entries.len() as u64, ENTRIES);
+}
+
+#[test]
 fn a_full_disk_is_told_before_it_hurts_and_heals_by_itself() {
     let disk = SimDisk::new(Image::new());
     disk.set_room(3);

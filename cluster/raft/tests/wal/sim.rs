@@ -1,7 +1,7 @@
 //! A disk in memory that can lose power in the middle of a write, run full, and fail.
 
 use spline_types::lock::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -9,6 +9,8 @@ use prometheus_client::registry::Registry;
 use spline_raft::WalConfig;
 use spline_raft::wal::disk::{Disk, DiskFile};
 use spline_raft::wal::{RecoveredLogs, Wal, WalError};
+
+const HEADER_BYTES: usize = 4096;
 
 /// Small segments, so that a few records are enough to fill and recycle them.
 pub(crate) fn config() -> WalConfig {
@@ -49,6 +51,8 @@ struct Power {
     /// The number of files for which there is room.
     room: usize,
     fail_next_write: bool,
+    /// The files whose header is only in a cache.
+    unsynced_headers: BTreeSet<String>,
 }
 
 #[derive(Clone)]
@@ -59,8 +63,24 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(Power { image, room: usize::MAX, ..Power::default() })))
     }
 
+    /// What a power cut would leave.
     pub(crate) fn image(&self) -> Image {
-        self.0.lock().image.clone()
+        let power = self.0.lock();
+        let mut image = power.image.clone();
+        for (_, file) in image.iter_mut().filter(|(name, _)| power.unsynced_headers.contains(*name))
+        {
+            file[..HEADER_BYTES].fill(0);
+        }
+        image
+    }
+
+    /// As if the process had been killed before it synced the headers of its segments without
+    /// batches. Returns how many those are.
+    pub(crate) fn unsync_spare_headers(&self) -> usize {
+        let power = &mut *self.0.lock();
+        let spare = power.image.iter().filter(|(_, file)| file[HEADER_BYTES] == 0);
+        power.unsynced_headers = spare.map(|(name, _)| name.clone()).collect();
+        power.unsynced_headers.len()
     }
 
     pub(crate) fn cut_power(&self, after: u64, mask: u64) {
@@ -203,6 +223,10 @@ impl DiskFile for SimFile {
         if std::mem::take(&mut power.fail_next_write) {
             return Err(io::Error::other("medium error"));
         }
+        if offset == 0 {
+            power.unsynced_headers.remove(&self.name);
+        }
+
         let file = power.image.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
         for (at, sector) in bytes.chunks(512).enumerate() {
             if torn.is_none_or(|mask| mask >> (at % 64) & 1 == 1) {
