@@ -118,7 +118,7 @@ impl DiskQueue {
 
     /// Times writes that follow one another, until the result is dropped, as if all were queued
     /// now. Otherwise none of them would be overdue on a slow disk. Meanwhile the caller must wait
-    /// for nothing but the disk, or call [`DiskQueue::end_series`]. A disk has one series at a time.
+    /// for nothing but the disk, or call [`DiskQueue::end_series`]. A disk has only one series.
     #[must_use]
     pub fn time_series(&self) -> impl Send + use<> {
         lock(&self.timing).begin_series(Instant::now());
