@@ -301,8 +301,9 @@ impl MetaState {
         volume.size = if is_nameless { told.size } else { volume.size.max(told.size) };
         (volume.block_size, volume.on_unavailable) = (told.block_size, told.on_unavailable);
 
-        // A segment with a lost copyset has no true row, and the gateway goes on writing to its
-        // other copysets. Builds below level 7 overlook that, and all must apply a command alike.
+        // A reported segment that names a lost copyset was skipped above, but the gateway still
+        // writes to the segment's other copysets. So the volume needs another inventory. Older
+        // builds omit that, and all servers must apply a command alike, so it needs level 7.
         let lacks_segments =
             self.is_early(told) || (self.level() >= Level::SPACE && self.lacks_copyset_of(told));
         volume.writer = Some(if lacks_segments { Writer::Unheard } else { Writer::Heard });
