@@ -165,6 +165,9 @@ struct StorageFlags {
     /// The directory of a chunkserver; may be given several times
     #[arg(long = "disk", value_name = "DIR", required = true)]
     disks: Vec<PathBuf>,
+    /// Write this file every 5 s while the cluster can spare a node, and remove it otherwise
+    #[arg(long, value_name = "FILE")]
+    health_file: Option<PathBuf>,
     /// The Secret that gets the controller's token
     #[arg(long, value_name = "NAME")]
     token_secret: String,
@@ -333,8 +336,18 @@ async fn storage(flags: StorageFlags, metrics: Metrics) -> anyhow::Result<Storag
     let storage = Some((user(&membership.client, &flags.storage_account), flags.nodes_file));
     let rules = JoinRules { storage, ..flags.join.rules(&membership.client) };
     let token = SecretValue::new(&membership.client, &flags.token_secret, TOKEN);
-    let StorageFlags { address, disks, prefix, .. } = flags;
-    Ok(StoragePod { membership, address, metadata_nodes, disks, rules, token, prefix, metrics })
+    let StorageFlags { address, disks, health_file, prefix, .. } = flags;
+    Ok(StoragePod {
+        membership,
+        address,
+        metadata_nodes,
+        disks,
+        health_file,
+        rules,
+        token,
+        prefix,
+        metrics,
+    })
 }
 
 impl JoinFlags {

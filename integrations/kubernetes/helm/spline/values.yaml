@@ -27,6 +27,9 @@ storage:
   # A job lets an upgrade begin only if the cluster is healthy. Argo CD also runs it before the
   # first sync, where it fails: set false for that one.
   upgradeCheck: true
+  # A guard pod on each of those nodes lets `kubectl drain` take only one of them at a time, and
+  # only from a healthy cluster. There are none with fewer than 3 replicas and metadata servers.
+  drainGuard: true
   # Directories on each of those nodes: one for each disk, which you have mounted there. Add new
   # ones at the end, because a disk's place in the list decides its port.
   disks:
@@ -35,6 +38,7 @@ storage:
   workerSecret: ""
   resources:
     requests: {cpu: 500m, memory: 1Gi}
+  # The guard pods take only those with a key. So add one for each taint of your own on these nodes.
   tolerations:
     - operator: Exists
 
@@ -74,8 +78,8 @@ controller:
     requests: {cpu: 10m, memory: 64Mi}
   tolerations: []
 
-# The SELinux type of the controller, the storage and holder pods and the upgrade check, which use the
-# node's directories. Nodes without SELinux ignore it. Empty: the runtime's default.
+# The SELinux type of the controller, the storage, guard and holder pods and the upgrade check, which
+# use the node's directories. Nodes without SELinux ignore it. Empty: the runtime's default.
 seLinuxType: spc_t
 
 # By name. Each may have default, reclaimPolicy, volumeBindingMode, mountOptions and parameters.

@@ -33,6 +33,8 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(30);
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// Longer than `down_after`. Until then, the cluster may still report the pod before this one.
 const STALE_FOR: Duration = Duration::from_secs(6);
+/// The guard pod's probe trusts the health file for three times as long.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// What the pod needs to know.
 pub struct StoragePod {
@@ -44,6 +46,8 @@ pub struct StoragePod {
     pub metadata_nodes: Vec<String>,
     /// The directories of its chunkservers.
     pub disks: Vec<PathBuf>,
+    /// Tells the node's guard pod that the cluster can spare a node.
+    pub health_file: Option<PathBuf>,
     /// Who may join.
     pub rules: JoinRules,
     /// Where the controller finds its token. That it is there also proves that a cluster exists.
@@ -65,6 +69,7 @@ impl StoragePod {
             ended = self.serve(&mut supervisor) => ended,
             () = stop => Ok(()),
         };
+        self.withdraw_health();
         supervisor.stop().await;
         ended
     }
@@ -101,11 +106,10 @@ impl StoragePod {
         let mds = MdsClient::new(if has_mds { vec![MDS_SOCKET.into()] } else { servers });
         let become_ready = async {
             tokio::time::sleep(STALE_FOR).await;
-            let own = Vec::from_iter(self.chunkserver_addresses());
-            until_done("become ready", || ensure_healthy(&mds, self.metadata_nodes.len(), &own))
-                .await;
+            until_done("become ready", || self.check_health(&mds)).await;
             tracing::info!("the cluster is healthy");
             mark_ready();
+            self.report_health(&mds).await;
         };
         let admit = async {
             if !has_mds {
@@ -122,6 +126,36 @@ impl StoragePod {
         tokio::select! {
             ended = supervisor.run() => ended,
             _ = async { tokio::join!(become_ready, admit) } => Ok(()),
+        }
+    }
+
+    async fn check_health(&self, mds: &MdsClient) -> anyhow::Result<()> {
+        let own = Vec::from_iter(self.chunkserver_addresses());
+        ensure_healthy(mds, self.metadata_nodes.len(), &own).await
+    }
+
+    /// Runs for ever if there is a health file. While a check hangs, the file grows too old.
+    async fn report_health(&self, mds: &MdsClient) {
+        let Some(path) = &self.health_file else { return };
+        loop {
+            while matches!(
+                tokio::time::timeout(ATTEMPT_LIMIT, self.check_health(mds)).await,
+                Ok(Ok(()))
+            ) {
+                if let Err(error) = std::fs::write(path, "healthy\n") {
+                    tracing::warn!(%error, path = %path.display(), "can not allow drains");
+                }
+                tokio::time::sleep(REPORT_EVERY).await;
+            }
+            self.withdraw_health();
+            tokio::time::sleep(RETRY_EVERY).await;
+            until_done("allow drains", || self.check_health(mds)).await;
+        }
+    }
+
+    fn withdraw_health(&self) {
+        if let Some(path) = &self.health_file {
+            let _ = std::fs::remove_file(path);
         }
     }
 

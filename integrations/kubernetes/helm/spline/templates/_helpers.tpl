@@ -14,9 +14,13 @@ app.kubernetes.io/name: spline
 app.kubernetes.io/component: {{ . }}
 {{- end }}
 
-{{- define "spline.container" -}}
+{{- define "spline.image" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{- define "spline.container" -}}
+{{ include "spline.image" . }}
 command: [spline-csi]
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
@@ -60,6 +64,28 @@ securityContext: {{ with .Values.seLinuxType }}{seLinuxOptions: {type: {{ quote 
 {{- define "spline.runVolume" -}}
 - name: run
   hostPath: {path: /run/spline-kubernetes, type: DirectoryOrCreate}
+{{- end }}
+
+{{- define "spline.onStorageNodes" -}}
+nodeAffinity:
+  requiredDuringSchedulingIgnoredDuringExecution:
+    nodeSelectorTerms:
+      {{- range .Values.storage.nodes }}
+      - matchFields: [{key: metadata.name, operator: In, values: [{{ quote . }}]}]
+      {{- end }}
+{{- end }}
+
+{{/* Empty unless there are guard pods. With --reuse-values, drainGuard may be missing. */}}
+{{- define "spline.isGuarded" -}}
+{{- with .Values.storage }}
+{{- if and .nodes (dig "drainGuard" true .) (ge (max .replicas .metadataServers) 3) }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Where a storage pod tells its guard that the cluster is healthy. */}}
+{{- define "spline.healthVolume" -}}
+- name: health
+  hostPath: {path: /run/spline-kubernetes/health, type: DirectoryOrCreate}
 {{- end }}
 
 {{- define "spline.controllerTolerations" -}}

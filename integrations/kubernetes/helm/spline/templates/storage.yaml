@@ -62,12 +62,7 @@ spec:
       terminationGracePeriodSeconds: 120
       tolerations: {{ toJson $storage.tolerations }}
       affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-              {{- range $storage.nodes }}
-              - matchFields: [{key: metadata.name, operator: In, values: [{{ quote . }}]}]
-              {{- end }}
+        {{- include "spline.onStorageNodes" . | nindent 8 }}
       containers:
         - name: storage
           {{- include "spline.container" . | nindent 10 }}
@@ -85,6 +80,9 @@ spec:
             {{- range $at, $_ := $storage.disks }}
             - --disk=/disks/{{ $at }}
             {{- end }}
+            {{- if include "spline.isGuarded" . }}
+            - --health-file=/run/spline-health/healthy
+            {{- end }}
             {{- if .Values.metrics }}
             - --metrics-listen=0.0.0.0:9762
             {{- end }}
@@ -96,6 +94,7 @@ spec:
           resources: {{ toJson $storage.resources }}
           volumeMounts:
             - {name: run, mountPath: /run/spline}
+            - {name: health, mountPath: /run/spline-health}
             - {name: state, mountPath: /var/lib/spline}
             - {name: config, mountPath: /etc/spline, readOnly: true}
             - {name: keys, mountPath: /etc/spline-keys, readOnly: true}
@@ -105,6 +104,7 @@ spec:
       volumes:
         - name: run
           emptyDir: {}
+        {{- include "spline.healthVolume" . | nindent 8 }}
         - name: state
           hostPath:
             path: {{ printf "%s/storage" .Values.nodes.stateDir | quote }}

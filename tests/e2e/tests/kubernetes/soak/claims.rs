@@ -4,8 +4,8 @@ use super::chart::{Chart, NAMESPACE};
 use super::objects::{bind, claim, grow, wait_for_event};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use spline_harness::Kubernetes;
 use spline_harness::kubernetes::NodeKind;
+use spline_harness::{Kubernetes, ensure_error};
 use std::time::Instant;
 
 const CONTROLLER: &str = "--full '^spline-csi controller'";
@@ -55,14 +55,23 @@ fn claims_get_volumes_and_nothing_leaks() -> anyhow::Result<()> {
 }
 
 fn values_shape_the_pods(chart: &Chart<'_>) -> anyhow::Result<()> {
-    for template in ["controller", "storage", "upgrade-check"] {
+    for template in ["controller", "guard", "storage", "upgrade-check"] {
         assert!(chart.render(template, "metrics=false")?.contains("spc_t"), "{template}");
         assert!(!chart.render(template, "seLinuxType=")?.contains("seLinux"), "{template}");
     }
 
     // Helm finds no template that gives nothing.
-    let without = chart.render("upgrade-check", "storage.upgradeCheck=false");
-    assert!(without.is_err_and(|error| format!("{error:#}").contains("could not find template")));
+    for (template, setting) in [
+        ("upgrade-check", "storage.upgradeCheck=false"),
+        ("guard", "storage.drainGuard=false"),
+        ("guard", "storage.replicas=1,storage.metadataServers=1"),
+    ] {
+        ensure_error(chart.render(template, setting), "could not find template")?;
+    }
+
+    let own_taint = "storage.tolerations[0].key=disks,storage.tolerations[1].operator=Exists";
+    let guard = chart.render("guard", own_taint)?;
+    assert!(guard.contains(r#"{"key":"disks"}"#) && !guard.contains(r#""Exists""#), "{guard}");
     Ok(())
 }
 

@@ -4,8 +4,12 @@ use super::chart::{Chart, NAMESPACE, is_ready, name};
 use super::objects::bind;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use spline_harness::kubernetes::NodeKind;
+use spline_harness::kubernetes::{NodeKind, STEP_LIMIT};
 use spline_harness::{Kubernetes, ensure_error};
+use std::time::Duration;
+
+/// A guard pod that returned to a cordoned node would be ready again within this time.
+const REFUSED_FOR: Duration = Duration::from_secs(20);
 
 #[test]
 fn the_data_outlives_upgrades_the_release_and_the_first_node() -> anyhow::Result<()> {
@@ -32,7 +36,8 @@ fn the_data_outlives_upgrades_the_release_and_the_first_node() -> anyhow::Result
         let page = kubernetes.node("node1")?.shell(&format!("busybox wget -qO- {url}"))?;
         ensure!(page.contains("<title>"), "{page}");
 
-        an_upgrade_waits_for_health(&chart)?;
+        one_node_at_a_time_is_drained(&chart)?;
+        upgrades_and_drains_wait_for_health(&chart)?;
         an_upgrade_replaces_one_at_a_time(&mut chart)?;
         is_intact(&chart)?;
 
@@ -66,11 +71,39 @@ fn the_first_node_comes_back_empty(chart: &Chart<'_>) -> anyhow::Result<()> {
     chart.wait_for_pods()
 }
 
-fn an_upgrade_waits_for_health(chart: &Chart<'_>) -> anyhow::Result<()> {
+fn one_node_at_a_time_is_drained(chart: &Chart<'_>) -> anyhow::Result<()> {
+    let kubernetes = chart.kubernetes();
+    drain(kubernetes, "node1", STEP_LIMIT)?;
+    ensure_drain_is_refused(kubernetes, "node2")?;
+    // It stores nothing.
+    drain(kubernetes, "node4", STEP_LIMIT)?;
+
+    kubernetes.kubectl(&["uncordon", "node1", "node4"])?;
+    drain(kubernetes, "node2", STEP_LIMIT)?;
+    kubernetes.kubectl(&["uncordon", "node2"])?;
+    chart.wait_for_pods()
+}
+
+fn drain(kubernetes: &Kubernetes, node: &str, limit: Duration) -> anyhow::Result<()> {
+    let limit = format!("--timeout={}s", limit.as_secs());
+    kubernetes.kubectl(&["drain", node, "--ignore-daemonsets", &limit]).map(drop)
+}
+
+/// Leaves the node cordoned.
+fn ensure_drain_is_refused(kubernetes: &Kubernetes, node: &str) -> anyhow::Result<()> {
+    ensure_error(drain(kubernetes, node, REFUSED_FOR), "violate the pod's disruption budget")
+}
+
+fn upgrades_and_drains_wait_for_health(chart: &Chart<'_>) -> anyhow::Result<()> {
     let (kubernetes, node) = (chart.kubernetes(), chart.kubernetes().node("node3")?);
     let status = |flags| chart.shell("storage", "node1", &format!("spline cluster status {flags}"));
     node.shell("pkill -STOP --full ^spline-chunkserver")?;
     kubernetes.wait_until("a chunkserver to be down", || Ok(status("--wait 1s").err()))?;
+
+    let budget = ["poddisruptionbudget", "spline-guard", NAMESPACE];
+    kubernetes.wait_for(&budget, "jsonpath={.status.currentHealthy}=0")?;
+    ensure_drain_is_refused(kubernetes, "node2")?;
+    kubernetes.kubectl(&["uncordon", "node2"])?;
 
     ensure!(chart.begin_install().is_err(), "the upgrade has begun");
     let log = kubernetes.kubectl(&["logs", "job/spline-upgrade-check", NAMESPACE])?;
