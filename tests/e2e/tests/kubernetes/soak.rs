@@ -10,3 +10,4 @@ mod shared;
 mod snapshots;
 mod storage;
 mod tenants;
+mod timeline;

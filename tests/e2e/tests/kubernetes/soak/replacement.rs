@@ -3,6 +3,7 @@
 
 use super::chart::Chart;
 use super::objects::{bind, grow, place, pod_spec, shell, start, wait_until_unstaged};
+use super::timeline::Timeline;
 use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_harness::kubernetes::NodeKind;
@@ -32,6 +33,7 @@ struct Replacement {
     /// When the new container was started, rounded down.
     started: f64,
     ended: f64,
+    timeline: Timeline,
 }
 
 #[test]
@@ -145,7 +147,8 @@ fn replace(chart: &Chart<'_>, component: &'static str) -> anyhow::Result<Replace
     let started = started.as_str().context("the pod does not run")?;
     let started = Tool::new("date").args(["--date", started, "+%s"]).run()?.trim().parse()?;
     println!("the {component} pod is replaced");
-    Ok(Replacement { component, deleted, started, ended: now()? })
+    let timeline = Timeline::of(chart.kubernetes(), &pod)?;
+    Ok(Replacement { component, deleted, started, ended: now()?, timeline })
 }
 
 fn devices_outlive_their_supervisors_and_the_release(chart: &Chart<'_>) -> anyhow::Result<()> {
@@ -221,10 +224,14 @@ fn print_pauses(replacements: &[Replacement], log: &str) {
     };
     let requests = Vec::from_iter(log.lines().filter_map(request));
 
-    for Replacement { component, deleted, started, ended } in replacements {
+    for Replacement { component, deleted, started, ended, timeline } in replacements {
         let during = requests.iter().filter(|(end, _)| (deleted..ended).contains(&end));
         let (end, pause) = during.max_by(|a, b| a.1.total_cmp(&b.1)).expect("fio has written");
         let late = pause.min(end - started).max(0.0);
         println!("{component} pod: longest request {pause:.1} s, {late:.1} s of it in the new pod");
+        if *component == "data" {
+            let begin = end - pause;
+            println!("  deleted {:+.1} s, {}", deleted - begin, timeline.since(begin));
+        }
     }
 }
