@@ -48,6 +48,9 @@ fn volumes_outlive_the_pods_of_the_driver() -> anyhow::Result<()> {
         for component in [["data"].repeat(count), ["node"].repeat(count)].concat() {
             replacements.push(replace(&chart, component)?);
         }
+        // They all share the node's one processor with a pod that starts.
+        let busiest = "ps -eo cputimes,etimes,args --sort=-cputimes | head -n 20 | cut -c-100";
+        println!("{}", kubernetes.node(NODE)?.shell(busiest)?);
         devices_outlive_their_supervisors_and_the_release(&chart)?;
         volumes_grow(kubernetes)?;
 
