@@ -29,6 +29,13 @@ plain_message! {
     /// What happens to guests' writes in the worst case: `go_on`, `refused` (if they need new
     /// space), `wait`, or `unknown`. Empty if an older metadata server does not report this.
     pub writes: GuestWrites as String,
+    /// The same for people; empty if an older metadata server does not report it.
+    pub writes_text: String,
+    /// The warnings, each below its cause. The critical ones come first.
+    pub causes: Vec<Cause> = match message.causes.is_empty() {
+        true => message.warnings.iter().map(Cause::of_older_build).collect(),
+        false => plain_list(message.causes),
+    },
     /// Problems that need action. Those that affect guests' writes come first.
     pub warnings: Vec<Warning> = plain_list(message.warnings),
     /// The cluster's level, which decides which versions of its formats are written.
@@ -62,6 +69,34 @@ plain_message! {
     /// `critical` if guests wait, or data is lost or one failure from it; else `warning`.
     // An older metadata server tells none.
     pub severity: String = text_or(message.severity, "warning"),
+}
+
+plain_message! {
+    /// Something that is wrong, such as a host that is down, with the warnings that follow from it.
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
+    pub struct Cause from message: pb::Cause;
+
+    /// Its kind, and after a colon what it is about. It stays the same while the cause lasts.
+    pub id: String,
+    /// A word for programs.
+    pub kind: WarningKind as String,
+    /// `critical` or `warning`: the worst of itself and its effects.
+    pub severity: String,
+    /// What is wrong.
+    pub text: String,
+    /// What follows from it. These texts have no remedies.
+    pub effects: Vec<Warning> = plain_list(message.effects),
+    /// What to do; empty if the text says that.
+    pub next_step: String,
+    /// The rest of its mute, milliseconds; 0 if it has none.
+    pub muted_ms: u64,
+}
+
+impl Cause {
+    fn of_older_build(warning: &pb::Warning) -> Self {
+        let Warning { kind, text, severity } = warning.clone().into();
+        Self { id: kind.to_string(), kind, severity, text, ..Self::default() }
+    }
 }
 
 plain_message! {
@@ -114,6 +149,14 @@ plain_message! {
     pub drain: Option<PendingCopies> = message.drain.map(Into::into),
     /// The rest of its maintenance, milliseconds; 0 if it has none.
     pub maintenance_left_ms: u64,
+    /// Its device, as the agent of its host reports; empty if that is not known.
+    pub device: String,
+    /// It is down because its disk has failed.
+    pub failed: bool,
+    /// What SMART says: `ok` or `failing`; empty if that is not known.
+    pub smart: String,
+    /// How much of the disk's rated endurance is used.
+    pub wear_percent: Option<u32>,
 }
 
 plain_message! {

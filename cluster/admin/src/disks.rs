@@ -1,7 +1,7 @@
 //! The calls on chunkservers: drain, maintain and remove them, and balance their leaders.
 
 use crate::MdsClient;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::message_macro::{plain_list, plain_message};
 use crate::states::ServerState;
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub enum DiskAction {
 
 plain_message! {
     /// Some chunkservers.
-    #[derive(Clone, Debug, Serialize, ToSchema)]
+    #[derive(Clone, Debug, Default, Serialize, ToSchema)]
     pub struct Disks from message: pb::DisksReply;
 
     /// Each of them.
@@ -77,7 +77,42 @@ plain_message! {
     pub leads: u32,
 }
 
+plain_message! {
+    /// What the stop of whole hosts means for their roles other than chunkservers.
+    #[derive(Clone, Debug, Default, Serialize, ToSchema)]
+    pub struct StopCheck from message: pb::CheckStopReply;
+
+    /// What must be repaired first.
+    #[serde(skip)]
+    pub obstacles: Vec<String>,
+    /// What stands still meanwhile, because it has no redundancy.
+    pub outages: Vec<String>,
+    /// What runs there, such as guests.
+    pub notes: Vec<String>,
+    /// The hosts have chunkservers.
+    #[serde(skip)]
+    pub has_disks: bool,
+}
+
 impl MdsClient {
+    /// Checks the stop of the hosts that `what` names. `None` if the metadata server is too old.
+    pub async fn check_stop(&self, what: &str) -> Result<Option<StopCheck>> {
+        let request = pb::DisksRequest { what: what.into(), force: false };
+        match self.look(pb::disks::CheckStop, request).await {
+            Err(Error::Unsupported { .. }) => Ok(None),
+            checked => Ok(Some(checked?.into())),
+        }
+    }
+
+    /// Refuses what a drain would, and changes nothing. An older metadata server checks nothing.
+    pub async fn check_drain(&self, what: &str) -> Result<()> {
+        let request = pb::DisksRequest { what: what.into(), force: false };
+        match self.look(pb::disks::CheckDrain, request).await {
+            Err(Error::Unsupported { .. }) => Ok(()),
+            checked => checked.map(drop),
+        }
+    }
+
     /// The chunkservers that `what` names, or all. Others that were not heard `within` this time
     /// count as stopped.
     pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {

@@ -7,6 +7,8 @@
 //! Must never: print, know a command line, or depend on a server.
 
 pub mod activity;
+pub mod agent;
+pub mod alerts;
 pub mod audit;
 pub mod backups;
 mod client;
@@ -15,9 +17,11 @@ pub mod connection;
 pub mod disks;
 mod error;
 pub mod file_systems;
+pub mod history;
 pub mod hosts;
 pub mod join;
 pub mod keys;
+pub mod logins;
 mod message_macro;
 pub mod metadata_backup;
 pub mod metadata_servers;

@@ -26,6 +26,9 @@ pub struct MdsGroup {
     pub members: Vec<Member>,
     /// Problems and their remedies.
     pub warnings: Vec<String>,
+    /// The server that has answered has heard a majority, and has all changes that those had.
+    #[serde(skip)]
+    pub is_up_to_date: bool,
 }
 
 plain_message! {
@@ -45,21 +48,32 @@ plain_message! {
     pub heard_ms: Option<u64>,
     /// Its version.
     pub version: String,
+    /// The name of its host, or else its IP address; empty if an older server does not report it.
+    pub host: String,
 }
 
 impl MdsClient {
     /// The metadata servers.
     pub async fn members(&self) -> Result<MdsGroup> {
-        let ask =
-            |from_leader| self.look(pb::members::List, pb::ListMembersRequest { from_leader });
-        let reply = match tokio::time::timeout(LEADER_LIMIT, ask(true)).await {
-            Ok(reply) => reply?,
-            Err(_) => ask(false).await?,
-        };
-        let members: Vec<Member> = plain_list(reply.members);
+        match tokio::time::timeout(LEADER_LIMIT, self.list_members(true)).await {
+            Ok(group) => group,
+            Err(_) => self.members_at_once().await,
+        }
+    }
+
+    /// What the first server that answers knows of them. It does not wait for a leader.
+    pub async fn members_at_once(&self) -> Result<MdsGroup> {
+        self.list_members(false).await
+    }
+
+    async fn list_members(&self, from_leader: bool) -> Result<MdsGroup> {
+        let reply = self.look(pb::members::List, pb::ListMembersRequest { from_leader }).await?;
+        let pb::ListMembersReply { term, members, warnings, up_to_date } = reply;
+
+        let members: Vec<Member> = plain_list(members);
         let leader =
             members.iter().find(|member| member.role == MemberRole::Leader).map(|member| member.id);
-        Ok(MdsGroup { leader, term: reply.term, members, warnings: reply.warnings })
+        Ok(MdsGroup { leader, term, members, warnings, is_up_to_date: up_to_date })
     }
 
     /// The leader's time, as the header `date` of HTTP has it. For a user who can not read the

@@ -6,7 +6,7 @@ use crate::message_macro::{plain_list, plain_message};
 use crate::states::{TaskKind, TaskState};
 use serde::Serialize;
 use spline_rpc::mds as pb;
-use spline_types::VolumeName;
+use spline_types::{LabelSelector, VolumeName};
 use utoipa::ToSchema;
 
 plain_message! { Task {
@@ -24,7 +24,11 @@ plain_message! { TaskOutcome {
 plain_message! { Worker { address: String, version: String, newest_level: u32 } }
 plain_message! { Schedule {
     volume: String, store: String, rule: String, next_unix_ms: u64, last_unix_ms: u64,
-    error: String, time_zone: String, next_time: String, stale: bool
+    error: String, time_zone: String, next_time: String, stale: bool, of_group: bool
+} }
+plain_message! { GroupSchedule {
+    prefix: String, selectors: Vec<String>, store: String, rule: String, volumes: u32,
+    uncovered: u32
 } }
 
 plain_message! {
@@ -87,5 +91,31 @@ impl MdsClient {
     pub async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
         let asked = self.look(pb::schedules::List, pb::ListSchedulesRequest { volume, backups });
         Ok(plain_list(asked.await?.schedules))
+    }
+
+    /// As [`Self::set_schedule`], for all volumes with this prefix and these labels, also later
+    /// ones.
+    pub async fn set_group_schedule(
+        &self,
+        prefix: String,
+        selectors: &[LabelSelector],
+        store: Option<String>,
+        rule: String,
+    ) -> Result<Option<GroupSchedule>> {
+        let request = pb::GroupSchedule {
+            prefix,
+            selectors: crate::volumes::texts(selectors),
+            backups: store.is_some(),
+            store: store.unwrap_or_default(),
+            rule,
+            ..Default::default()
+        };
+        Ok(self.ensure(pb::schedules::SetGroup, request).await?.schedule.map(Into::into))
+    }
+
+    /// The group schedules of backups or of snapshots.
+    pub async fn group_schedules(&self, backups: bool) -> Result<Vec<GroupSchedule>> {
+        let request = pb::ListSchedulesRequest { volume: String::new(), backups };
+        Ok(plain_list(self.look(pb::schedules::List, request).await?.groups))
     }
 }

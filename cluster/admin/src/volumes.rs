@@ -85,6 +85,9 @@ plain_message! {
     pub health: VolumeHealth as String = text_or(message.health, "unknown").into(),
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
     pub loss: String,
+    /// The state that its newest backup has, milliseconds since 1970; `null` if it has had none
+    /// since the cluster has level 7.
+    pub last_backup_unix_ms: Option<u64>,
     /// `block` or `filesystem`.
     pub kind: String = text_or(message.kind, VolumeKind::Block.as_str()),
 }

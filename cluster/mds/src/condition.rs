@@ -1,11 +1,13 @@
 //! The condition of the cluster: what happens to writes, and the warnings. The status and the
 //! metrics show it.
 
+pub(crate) mod causes;
 mod kinds;
 
-pub(crate) use kinds::Kind;
+pub(crate) use kinds::{Kind, Severity};
 
 use crate::clock::Reading;
+use causes::{Effect, Explanation, Source};
 
 /// What happens to writes of the worst affected guests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +47,40 @@ pub(crate) struct Warning {
     /// What it is about, without figures that change all the time. It is logged again when this
     /// changes.
     pub(crate) subject: String,
+    /// Set if it may be the cause of other warnings.
+    explanation: Option<Explanation>,
+    /// Set if it may follow from another warning.
+    effect: Option<Effect>,
+}
+
+impl Warning {
+    /// One that stands alone.
+    pub(crate) const fn new(kind: Kind, subject: String, text: String) -> Self {
+        Self { kind, text, subject, explanation: None, effect: None }
+    }
+
+    /// Makes it the cause of the warnings that follow from `sources`.
+    pub(crate) fn explains(
+        &mut self,
+        sources: impl IntoIterator<Item = Source>,
+        problem: String,
+        next_step: String,
+    ) -> &mut Self {
+        let sources = sources.into_iter().collect();
+        self.explanation = Some(Explanation { sources, problem, next_step });
+        self
+    }
+
+    /// Shows it as `text` below its cause, if other warnings explain all of `sources`.
+    pub(crate) fn follows_from(&mut self, sources: impl IntoIterator<Item = Source>, text: String) {
+        self.effect = Some(Effect { sources: sources.into_iter().collect(), text });
+    }
+
+    /// Adds to its text, wherever that is shown.
+    pub(crate) fn append(&mut self, text: &str) {
+        self.text += text;
+        self.effect.iter_mut().for_each(|effect| effect.text += text);
+    }
 }
 
 /// The condition of the cluster as guests experience it.
@@ -57,14 +93,32 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
-    pub(crate) fn warn(&mut self, writes: Writes, kind: Kind, text: String) {
+    /// Adds a warning. Its kind may say worse of writes than `writes` does.
+    pub(crate) fn warn(&mut self, writes: Writes, kind: Kind, text: String) -> &mut Warning {
         self.writes = self.writes.max(writes);
-        self.warnings.push(Warning { kind, text, subject: String::new() });
+        self.warn_about(kind, String::new(), text)
     }
 
-    /// Adds a warning that does not affect writes, and is logged for each `subject`.
-    pub(crate) fn warn_about(&mut self, kind: Kind, subject: String, text: String) {
-        self.warnings.push(Warning { kind, text, subject });
+    /// Adds a warning that is logged for each `subject`. Its kind says what it means for writes.
+    pub(crate) fn warn_about(&mut self, kind: Kind, subject: String, text: String) -> &mut Warning {
+        self.writes = self.writes.max(kind.writes());
+        self.warnings.push_mut(Warning::new(kind, subject, text))
+    }
+
+    /// What happens to writes, for people.
+    pub(crate) fn writes_text(&self) -> &'static str {
+        let has = |kinds: &[Kind]| self.warnings.iter().any(|it| kinds.contains(&it.kind));
+        let of_volumes = [Kind::NoCopysets, Kind::Unavailable, Kind::GuestWaits, Kind::Full];
+        match self.writes {
+            Writes::GoOn => "guests' writes go on",
+            Writes::Unknown => "whether guests' writes go on is not known yet",
+            Writes::Refused if has(&[Kind::LostData, Kind::MoveInDoubt]) => {
+                "some volumes refuse all writes"
+            }
+            Writes::Refused => "guests' writes are refused where they need new space",
+            Writes::Wait if has(&of_volumes) || has(&[Kind::NvmeUnserved]) => "guests' writes wait",
+            Writes::Wait => "mounts' writes wait",
+        }
     }
 
     /// Adds that the leader's clock has jumped, if it has.
@@ -81,11 +135,6 @@ impl Condition {
             left.as_secs() / 60
         );
         self.warn(Writes::GoOn, Kind::ClockJump, text);
-    }
-
-    /// Adds that the metadata is one loss from standing still.
-    pub(crate) fn warn_of_metadata(&mut self, text: String) {
-        self.warn(Writes::GoOn, Kind::Metadata, text);
     }
 }
 

@@ -20,6 +20,7 @@ mod config;
 #[cfg(test)]
 mod fixtures;
 mod grpc_status;
+mod history;
 mod metrics;
 mod node;
 mod ops;
@@ -28,6 +29,7 @@ pub mod storage;
 
 pub use config::Config;
 pub use node::Retired;
+pub use node::restore::owner::keep_owner;
 pub use node::restore::{Source, restore_with_key};
 pub use ops::hosts::own_certificate::trust_for;
 pub use service::restore_server::serve as serve_catalogues;
@@ -68,6 +70,7 @@ pub struct Mds {
     serving: JoinHandle<()>,
     members: Arc<Members>,
     tasks: JoinSet<()>,
+    recorder: Option<service::history::Recorder>,
 }
 
 impl Mds {
@@ -143,6 +146,7 @@ impl Mds {
         let guard = service::listener::guard(address, group.clone(), registry);
         let service =
             Service::new(Arc::clone(&leaderships), Arc::clone(&members), Arc::clone(&hosts));
+        let recorder = Some(service.history_recorder());
         let router = router(service, &id, guard);
         let peers = service::listener::Peers {
             host: host.clone(),
@@ -164,7 +168,14 @@ impl Mds {
         tasks.spawn(Arc::clone(&members).keep_watch().boxed());
 
         tracing::info!(%address, "metadata server is ready");
-        Ok(Mds { address, host, group, stop, serving, members, tasks })
+        Ok(Mds { address, host, group, stop, serving, members, tasks, recorder })
+    }
+
+    /// Begins to keep a week of load and space, also in a file of the data directory.
+    pub fn keep_history(&mut self) {
+        if let Some(recorder) = self.recorder.take() {
+            self.tasks.spawn(recorder.run().boxed());
+        }
     }
 
     /// The address of the gRPC services.

@@ -9,7 +9,7 @@ use spline_process::config::path;
 use spline_process::flags::{exit_code, override_list, override_with};
 use spline_process::{CommonFlags, environment, metrics, signals};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -19,6 +19,8 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 /// Exit status of a server whose directory must never serve again. The systemd unit does not
 /// restart it.
 const RETIRED: u8 = 4;
+/// The config of the installed service.
+const INSTALLED_CONFIG: &str = "/etc/spline/mds.toml";
 
 /// Metadata server of a Spline cluster: volumes, sessions, placement
 #[derive(Parser)]
@@ -56,9 +58,9 @@ enum Action {
     /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks
     /// chunkservers and gateways what has happened since the copy was made. Refused while a
     /// majority of the old servers answers
-    #[command(
-        after_help = "Example:\n  spline-mds --config /etc/spline/mds.toml restore /backup/today"
-    )]
+    #[command(after_help = "Example:\n  sudo spline-mds restore /backup/today\n\n\
+                            Without --config and --data-dir it reads /etc/spline/mds.toml. The files \
+                            get the owner of data_dir.")]
     Restore {
         /// A file from `spline mds backup`, or the data_dir of a stopped server; may be this
         /// server's data_dir
@@ -70,6 +72,10 @@ enum Action {
         /// The authority's key from a backup, if it does not lie beside the copy as COPY.key
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
+        /// COPY is a data_dir that has all changes, so a salvage may rely on it. spline cluster
+        /// recover checks that, and sets this flag
+        #[arg(long, requires = "copy")]
+        up_to_date: bool,
     },
 }
 
@@ -89,7 +95,12 @@ impl Flags {
 }
 
 fn main() -> ExitCode {
-    let ended = run(&environment::parse());
+    let mut flags: Flags = environment::parse();
+    if flags.action.is_some() && flags.data_dir.is_none() && Path::new(INSTALLED_CONFIG).exists() {
+        flags.common.config.get_or_insert(INSTALLED_CONFIG.into());
+    }
+
+    let ended = run(&flags);
     let is_retired = ended.as_ref().is_err_and(anyhow::Error::is::<Retired>);
     let code = exit_code("spline-mds", ended);
     if is_retired { RETIRED.into() } else { code }
@@ -105,12 +116,16 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
     spline_trust::install(spline_mds::trust_for(&config)?);
-    if let Some(Action::Restore { copy, key, .. }) = &flags.action {
+    if let Some(Action::Restore { copy, key, up_to_date, .. }) = &flags.action {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let source = copy
-            .as_deref()
-            .map_or(Source::Chunkservers(spline_mds::serve_catalogues), Source::Path);
-        runtime.block_on(restore_with_key(source, key.as_deref(), &config))?;
+        let source = match copy.as_deref() {
+            Some(dir) if *up_to_date => Source::UpToDate(dir),
+            Some(path) => Source::Path(path),
+            None => Source::Chunkservers(spline_mds::serve_catalogues),
+        };
+        let restored = runtime.block_on(restore_with_key(source, key.as_deref(), &config));
+        // A restore that fails may leave files too.
+        restored.and(spline_mds::keep_owner(&config))?;
         println!("restored to {}; start the server now", config.data_dir.display());
         return Ok(());
     }
@@ -129,7 +144,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
             mds = Mds::start(config, &mut registry) => Some(mds),
         }
     });
-    let Some(mds) = started.transpose()? else { return Ok(()) };
+    let Some(mut mds) = started.transpose()? else { return Ok(()) };
+    runtime.block_on(async { mds.keep_history() });
     let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
     let _announced = flags.common.announce(&format!("metadata on {}", mds.address()))?;
 

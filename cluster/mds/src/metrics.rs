@@ -3,6 +3,7 @@
 //! Called by [`crate::storage::state_machine`] (applied commands), [`crate::service`] (requests)
 //! and [`crate::ops::chunkservers`] (gauges, on each tick).
 
+pub(crate) mod backups;
 pub(crate) mod file_systems;
 pub(crate) mod heartbeats;
 pub(crate) mod hosts;
@@ -94,6 +95,8 @@ declare_metrics! {
         file_systems: file_systems::FileSystemMetrics => add_to;
         tenants: tenants::TenantMetrics => add_to;
         mirrors: mirrors::MirrorMetrics => add_to;
+        /// The ages of backups.
+        pub backups: backups::BackupMetrics => add_to;
 
         pub foreign_callers: Counter
             => "strangers", "Calls refused because they are meant for another cluster";
@@ -219,6 +222,7 @@ impl Metrics {
 
     /// Takes back what the gauges say of the cluster, because only the leader knows it.
     pub(crate) fn clear(&self, level: Level) {
+        self.backups.set(&Default::default());
         self.set(&Levels { level, ..Levels::default() });
         self.chunkservers.clear();
         self.copysets.clear();

@@ -1,6 +1,7 @@
 //! What the leading metadata server does, and the state that it keeps in memory for that.
 
 pub(crate) mod address_book;
+pub(crate) mod alerts;
 pub(crate) mod audit;
 pub(crate) mod background;
 pub(crate) mod chunkservers;
@@ -8,9 +9,11 @@ pub(crate) mod context;
 pub(crate) mod file_systems;
 pub(crate) mod gateways;
 pub(crate) mod health;
+pub(crate) mod host_names;
 pub(crate) mod hosts;
 pub(crate) mod keys;
 pub(crate) mod leadership;
+pub(crate) mod logins;
 pub(crate) mod mirrors;
 pub(crate) mod move_info;
 pub(crate) mod moves;

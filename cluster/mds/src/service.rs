@@ -6,6 +6,8 @@
 //! never know: how anything is decided.
 
 mod activity;
+mod agents;
+mod alerts;
 mod audit;
 pub(crate) mod authority_keys;
 mod backups;
@@ -14,9 +16,11 @@ mod cuts_and_readers;
 mod disks;
 mod file_systems;
 mod gateways;
+pub(crate) mod history;
 mod hosts;
 mod keys;
 pub(crate) mod listener;
+mod logins;
 mod members;
 mod mirror_work;
 mod mirrors;
@@ -78,6 +82,8 @@ type Module = fn(Routes) -> Routes;
 
 const MODULES: &[Module] = &[
     activity::routes,
+    agents::routes,
+    alerts::routes,
     audit::routes,
     backups::routes,
     cluster::routes,
@@ -85,8 +91,10 @@ const MODULES: &[Module] = &[
     disks::routes,
     file_systems::routes,
     gateways::routes,
+    history::routes,
     hosts::routes,
     keys::routes,
+    logins::routes,
     members::routes,
     mirror_work::routes,
     mirrors::routes,
@@ -111,8 +119,10 @@ pub(crate) struct Service {
     leaderships: Arc<Leaderships>,
     members: Arc<Members>,
     hosts: Arc<Hosts>,
-    activity: Mutex<activity::ActivityReports>,
+    activity: Arc<Mutex<activity::ActivityReports>>,
+    history: Arc<Mutex<crate::history::History>>,
     viewer_links: Mutex<RateLimit>,
+    provider_calls: Mutex<RateLimit>,
 }
 
 impl Service {
@@ -123,7 +133,9 @@ impl Service {
         hosts: Arc<Hosts>,
     ) -> Self {
         let viewer_links = Mutex::new(RateLimit::per_second(tokens::VIEWER_LINKS_PER_SECOND));
-        Self { leaderships, members, hosts, activity: Default::default(), viewer_links }
+        let provider_calls = Mutex::new(RateLimit::per_second(logins::CALLS_PER_SECOND));
+        let (activity, history) = Default::default();
+        Self { leaderships, members, hosts, activity, history, viewer_links, provider_calls }
     }
 
     /// The leadership in which a request is served. If this server does not lead, the answer tells

@@ -8,6 +8,7 @@ pub mod keys;
 pub mod mirrors;
 pub mod moves;
 pub mod nvme;
+pub mod operations;
 pub mod pools;
 pub mod recovery;
 pub mod replicas;
@@ -103,6 +104,8 @@ pub enum Command {
     Tenants(tenants::TenantCommand),
     /// Changes sites or mirrors. Not before version 9.
     Mirrors(mirrors::MirrorCommand),
+    /// Changes mutes, webhooks, the login provider or group schedules. Not before level 7.
+    Operations(operations::OperationsCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::record::audit::Entry>, Option<Box<Command>>),
@@ -389,6 +392,7 @@ impl Command {
             Self::Attributes(_) => "attributes",
             Self::Tier(..) => "tier",
             Self::Tokens(_) => "tokens",
+            Self::Operations(_) => "operations",
             Self::Keys(_) => "keys",
             Self::Nvme(..) => "nvme",
             Self::Salvage(_) => "salvage",

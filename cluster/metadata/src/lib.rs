@@ -21,6 +21,7 @@ pub mod members;
 pub mod mirrors;
 pub mod moves;
 pub mod nvme;
+pub mod operations;
 pub mod pools;
 mod quotas;
 pub mod record;
@@ -67,6 +68,7 @@ pub struct MetaState {
     pools: pools::PoolTable,
     quotas: quotas::Quotas,
     tokens: tokens::Tokens,
+    operations: record::operations::Operations,
     nvme: nvme::NvmeTable,
     moves: moves::MoveIndex,
     mirrors: mirrors::MirrorTable,
@@ -114,6 +116,7 @@ impl MetaState {
             Command::Attributes(command) => self.change_attributes(command),
             Command::Tier(volume, command) => self.change_tier(*volume, command),
             Command::Tokens(command) => self.change_tokens(command),
+            Command::Operations(command) => self.change_operations(command),
             Command::Tenants(command) => self.change_tenants(command),
             Command::Mirrors(command) => self.change_mirrors(command).map(|()| Answer::Done),
             Command::Keys(command) => self.change_keys(command),

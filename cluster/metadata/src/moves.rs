@@ -359,6 +359,11 @@ impl MetaState {
         // The old copy can be cloned, or become a volume of its own.
         self.inherit_limits(new, old);
         self.task_table.move_schedules(old, new);
+        if let Some(backup) = self.owner(old).and_then(|volume| volume.last_backup) {
+            // The eras of the new copy begin anew.
+            let backup = crate::record::LastBackup { era: Default::default(), ..backup };
+            self.change_volume(new, |volume| volume.last_backup = Some(backup));
+        }
         if let Some(export) = self.nvme.get(old).cloned() {
             self.remove_export(old);
             self.put_export(new, export);

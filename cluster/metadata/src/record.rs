@@ -10,6 +10,7 @@ pub mod members;
 pub mod mirrors;
 pub mod moves;
 pub mod nvme;
+pub mod operations;
 pub mod pools;
 pub mod salvage;
 pub mod snapshots;
@@ -141,6 +142,18 @@ pub struct Volume {
     /// What the last salvage that hit it has cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Box<salvage::Loss>>,
+    /// Its newest backup that was finished, also if that is deleted by now. Not before level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<LastBackup>,
+}
+
+/// The state of a volume that a backup has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LastBackup {
+    /// Of its snapshot.
+    pub era: spline_types::Era,
+    /// When that was cut, milliseconds since 1970.
+    pub cut_ms: u64,
 }
 
 impl Volume {
@@ -347,6 +360,10 @@ pub struct Restored {
     /// Volumes of tenants that had an epoch or era which can not be true. Not before format 9.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub distrusted: BTreeSet<VolumeId>,
+    /// The copy had all changes, so its segments and stamps are evidence for a salvage. Not before
+    /// level 7.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub is_up_to_date: bool,
 }
 
 /// What is known about the last writer of a volume. Has no meaning once the volume is opened after

@@ -77,6 +77,23 @@ impl MetaState {
         self.index_placement();
     }
 
+    /// As [`Self::begin_recovery`], for the tables of a server that had all changes. Below level 7
+    /// there is no difference.
+    pub fn begin_recovery_up_to_date(&mut self, now_ms: u64) {
+        // An earlier restore may have left gaps that no inventory has closed.
+        let has_gaps =
+            |it: &Restored| !it.is_up_to_date && (it.recovering || !it.given_up.is_empty());
+        let is_trusted =
+            self.level() >= Level::OPERATIONS && !self.restored().is_some_and(has_gaps);
+        let restored_at = self.counters.restored_at;
+        self.begin_recovery(now_ms);
+
+        if is_trusted {
+            self.counters.restored_at = restored_at;
+            self.counters.restored.get_or_insert_default().is_up_to_date = true;
+        }
+    }
+
     /// The last restore.
     pub fn restored(&self) -> Option<&Restored> {
         self.counters.restored.as_ref()

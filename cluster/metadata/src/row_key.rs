@@ -18,6 +18,8 @@ pub enum Key {
     Quotas,
     /// The only row of tokens.
     Tokens,
+    /// The only row of mutes, webhooks, the login provider and group schedules.
+    Operations,
     /// A volume.
     Volume(VolumeId),
     /// A segment of a volume.

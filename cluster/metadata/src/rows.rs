@@ -40,6 +40,7 @@ impl MetaState {
             .chain(self.pools.exists().then_some(Key::Pools))
             .chain((!self.quotas.is_empty()).then_some(Key::Quotas))
             .chain((!self.tokens.is_empty()).then_some(Key::Tokens))
+            .chain(self.has_operations().then_some(Key::Operations))
             .chain(self.owners().map(|volume| Key::Volume(volume.id)))
             .chain(segments)
             .chain(self.deletions.keys().copied().map(Key::Deletion))
@@ -61,6 +62,7 @@ impl MetaState {
             Key::Pools => self.pools.exists().then(|| write(&self.pools)),
             Key::Quotas => (!self.quotas.is_empty()).then(|| write(&self.quotas)),
             Key::Tokens => (!self.tokens.is_empty()).then(|| write(&self.tokens)),
+            Key::Operations => self.has_operations().then(|| write(&self.operations)),
             Key::Volume(id) => self.owner(id).map(write),
             Key::Snapshot(id) => self.snapshots.get(id).map(write),
             Key::PendingOrders(id) => self.snapshots.pending_orders.get(&id).map(write),
@@ -95,6 +97,7 @@ impl MetaState {
             Key::Pools => self.pools = read(key, row)?,
             Key::Quotas => self.quotas = read(key, row)?,
             Key::Tokens => self.tokens = read(key, row)?,
+            Key::Operations => self.operations = read(key, row)?,
             Key::Volume(_) => self.put_volume(read::<Volume>(key, row)?),
             Key::Snapshot(id) => self.snapshots.set(id, Some(read(key, row)?)),
             Key::PendingOrders(id) => self.snapshots.put_pending_orders(id, read(key, row)?),
@@ -122,6 +125,10 @@ impl MetaState {
             }
         }
         Ok(())
+    }
+
+    fn has_operations(&self) -> bool {
+        self.operations != Default::default()
     }
 
     fn derive(&mut self) -> Result<(), String> {

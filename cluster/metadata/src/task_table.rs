@@ -9,6 +9,7 @@
 //! what has lost its purpose.
 
 mod abandoned_tiers;
+pub mod group_schedules;
 mod schedules;
 mod snapshot_retention;
 mod store_paths;
@@ -202,7 +203,7 @@ fn ids_where<T>(rows: &BTreeMap<RowId, T>, is_meant: impl Fn(&T) -> bool) -> Vec
     rows.iter().filter(|(_, row)| is_meant(row)).map(|(id, _)| *id).collect()
 }
 
-fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+pub(crate) fn require_room(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     if count < limit {
         Ok(())
     } else {

@@ -433,6 +433,7 @@ impl Volume {
             trashed: None,
             stamps: Stamps::default(),
             loss: None,
+            last_backup: None,
         }
     }
 

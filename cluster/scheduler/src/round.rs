@@ -119,7 +119,13 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn forbid(&mut self, reason: Reason, rule: Rule) -> OrderOutcome {
-        *self.obstacles.entry((reason, rule)).or_default() += 1;
+        // A disk that has just registered tells its room with its first heartbeat.
+        let is_new = |it: &ServerView| it.state == ServerState::Up && it.capacity == 0;
+        let is_early = matches!(rule, Rule::Room | Rule::BackgroundRoom)
+            && self.view.servers.values().any(is_new);
+        if !is_early {
+            *self.obstacles.entry((reason, rule)).or_default() += 1;
+        }
         OrderOutcome::No
     }
 

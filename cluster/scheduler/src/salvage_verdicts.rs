@@ -120,6 +120,9 @@ impl UnheardPools {
 
 /// Whether a volume may have been written after the backup, by a gateway that has not told where.
 fn may_lack_segments(state: &MetaState, volume: &Volume) -> bool {
+    if state.restored().is_some_and(|restored| restored.is_up_to_date) {
+        return false;
+    }
     let is_older =
         state.restored().is_some_and(|restored| volume.id.number() <= restored.last_volume)
             || (state.is_missing_in_backup(volume.id) && state.segment_count(volume.id) > 0);

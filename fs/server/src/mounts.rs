@@ -61,6 +61,17 @@ impl Mounts {
         Self { all, contended_names, marks, fetched, leases, committing, invalidations }
     }
 
+    /// A mount that seems dead, while one at the same place is connected: its host has crashed.
+    pub(crate) fn replaced(&self) -> Option<MountId> {
+        let has_successor = |old: &Mount| {
+            let mut living = self.all.values().filter(|it| it.is_ready && it.is_connected());
+            living.any(|new| (&new.host, &new.path) == (&old.host, &old.path))
+        };
+        let is_replaced =
+            |it: &Mount| !it.is_connected() && it.is_presumed_dead() && has_successor(it);
+        self.ids_of(is_replaced).first().copied()
+    }
+
     pub(crate) fn ids_of(&self, is_wanted: impl Fn(&Mount) -> bool) -> Vec<MountId> {
         self.all.iter().filter(|(_, mount)| is_wanted(mount)).map(|(id, _)| *id).collect()
     }

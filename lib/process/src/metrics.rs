@@ -60,6 +60,18 @@ pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 /// # Errors
 /// If no thread can be started.
 pub fn serve_on(listener: TcpListener, registry: Registry) -> io::Result<Endpoint> {
+    serve_with_targets(listener, registry, None)
+}
+
+/// Like [`serve_on`], and serves `/targets` too.
+///
+/// # Errors
+/// If no thread can be started.
+pub fn serve_with_targets(
+    listener: TcpListener,
+    registry: Registry,
+    targets: Option<Box<http::Targets>>,
+) -> io::Result<Endpoint> {
     let (address, socket) = (listener.local_addr()?, listener.try_clone()?.into());
     let stopping = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&stopping);
@@ -72,7 +84,7 @@ pub fn serve_on(listener: TcpListener, registry: Registry) -> io::Result<Endpoin
             }
             match accepted {
                 // A scraper that disconnects early harms nobody.
-                Ok(stream) => drop(http::answer(stream, &registry)),
+                Ok(stream) => drop(http::answer_with(stream, &registry, targets.as_deref())),
                 Err(e) => {
                     tracing::warn!(error = %e, "metrics endpoint could not accept a connection");
                     // Most likely there are no descriptors left. Do not spin until some are free

@@ -47,6 +47,12 @@ pub mod gateway {
     tonic::include_proto!("spline.gateway.v1");
 }
 
+/// `spline.agent.v1`: the services of a host.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod agent {
+    tonic::include_proto!("spline.agent.v1");
+}
+
 /// `csi.v1`: the Container Storage Interface, which `spline-csi` serves on unix sockets.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod csi {

@@ -218,7 +218,9 @@ impl Leader {
         Self { user: None, token: Some(token), book, channels, ..*self }
     }
 
-    pub(crate) fn with_election_limit(self, election_limit: Duration) -> Self {
+    /// Gives up after this time if no server takes a call.
+    #[must_use]
+    pub fn with_election_limit(self, election_limit: Duration) -> Self {
         Self { election_limit, ..self }
     }
 

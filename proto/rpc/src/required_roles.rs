@@ -4,7 +4,7 @@
 //! refused.
 
 use crate::gateway::gateway;
-use crate::{Method, mds};
+use crate::{Method, agent, mds};
 
 /// The role that a call requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -163,6 +163,8 @@ pub const RIGHTS: &[Right] = &[
     right(mds::cluster::ScrubStatus, Role::Reader, "look at the check of the disks"),
     right(mds::disks::Look, Role::Reader, "look at drains and maintenances"),
     right(mds::disks::Drain, Role::Admin, "drain chunkservers"),
+    right(mds::disks::CheckDrain, Role::Reader, "ask whether a drain would be refused"),
+    right(mds::disks::CheckStop, Role::Reader, "ask whether hosts may be stopped"),
     right(mds::disks::Keep, Role::Admin, "end a drain or a maintenance"),
     right(mds::disks::Forget, Role::Admin, "remove empty chunkservers"),
     right(mds::disks::Lose, Role::Admin, "give up chunkservers"),
@@ -250,6 +252,7 @@ pub const RIGHTS: &[Right] = &[
     right(mds::backups::Sweep, Role::Admin, "have a backup store swept"),
     scoped(mds::schedules::List, Role::Reader, "list schedules"),
     scoped(mds::schedules::Set, Role::Admin, "change a schedule"),
+    right(mds::schedules::SetGroup, Role::Admin, "change a group schedule"),
     right(mds::workers::Poll, Role::Worker, "take tasks as a worker"),
     right(mds::workers::Finish, Role::Worker, "end a task as a worker"),
     right(mds::workers::Answer, Role::Worker, "speak for a backup store as a worker"),
@@ -259,6 +262,20 @@ pub const RIGHTS: &[Right] = &[
     right(mds::activity::ReportVolumes, Role::Gateway, "report load as a gateway").and_tenants(),
     right(mds::activity::ReportWaits, Role::Gateway, "report waits as a gateway").and_tenants(),
     right(mds::activity::ReportDisk, Role::Chunkserver, "report load as a chunkserver"),
+    right(mds::activity::History, Role::Reader, "look at the history of load and space"),
+    right(mds::agents::Report, Role::Server, "report as an agent"),
+    right(mds::agents::ListTargets, Role::Reader, "list the addresses of metrics"),
+    right(mds::alerts::Mute, Role::Admin, "mute a warning"),
+    right(mds::alerts::Unmute, Role::Admin, "end the mute of a warning"),
+    right(mds::alerts::SetWebhook, Role::Admin, "add a webhook"),
+    right(mds::alerts::RemoveWebhook, Role::Admin, "remove a webhook"),
+    right(mds::alerts::ListWebhooks, Role::Reader, "list webhooks"),
+    right(mds::alerts::FetchWebhooks, Role::Mds, "fetch the URLs of webhooks"),
+    right(mds::logins::SetProvider, Role::Admin, "set the login provider"),
+    right(mds::logins::RemoveProvider, Role::Admin, "remove the login provider"),
+    right(mds::logins::GetProvider, Role::Reader, "look at the login provider"),
+    right(mds::logins::Begin, Role::Reader, "begin a login at the provider"),
+    right(mds::logins::Finish, Role::Reader, "finish a login at the provider"),
     right(mds::tokens::List, Role::Admin, "list tokens"),
     right(mds::tokens::Add, Role::Admin, "add a token"),
     right(mds::tokens::Remove, Role::Admin, "remove a token"),
@@ -293,6 +310,8 @@ pub const RIGHTS: &[Right] = &[
     right(mds::mirror_work::Receive, Role::Worker, "begin a round as a worker"),
     right(mds::mirror_work::Advance, Role::Worker, "end a round as a worker"),
     right(mds::audit::List, Role::Admin, "read the audit log"),
+    right(agent::agent::List, Role::Reader, "list the services of a host"),
+    right(agent::agent::Restart, Role::Admin, "upgrade a service of a host"),
     right(gateway::Status, Role::Reader, "look at the gateway"),
     right(gateway::CloseVolume, Role::Admin, "close a volume of the gateway"),
     right(gateway::TakeOver, Role::Admin, "take a volume over"),

@@ -60,6 +60,9 @@ impl Level {
     pub const DEFERRED_APPENDS: Self = Self::SPACE;
     /// The entries of a healthy copyset pass by openraft's core.
     pub const DIRECT_APPENDS: Self = Self::SPACE;
+    /// The metadata has mutes, webhooks, a login provider, group schedules, and the time of each
+    /// volume's last backup. A restore may keep the evidence for a salvage.
+    pub const OPERATIONS: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

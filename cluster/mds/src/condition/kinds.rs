@@ -1,7 +1,9 @@
 //! The table of all kinds of warnings. The status, the metrics and the log take them from here.
 
+use super::Writes;
+
 /// How urgent a warning is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Severity {
     /// An operator should act.
     Warning,
@@ -140,6 +142,28 @@ kinds! {
     MirrorBehind = "mirror_behind", Warning, "no mirror is behind";
     MirrorDiffers = "mirror_differs", Warning, "both sides of all mirrors have the same volumes";
     SplitBrain = "split_brain", Critical, "no mirror has two primaries";
+    HostDown = "host_down", Warning, "no host is down";
+    Maintenance = "maintenance", Warning, "no host is down for maintenance";
+    DiskFailed = "disk_failed", Warning, "no failed disk has replicas";
+    DiskFailing = "disk_failing", Warning, "SMART warns of no disk";
+    ServiceFailed = "service_failed", Warning, "no service of a host has failed";
+    WebhookFailed = "webhook_failed", Warning, "all webhooks take their messages";
+}
+
+impl Kind {
+    /// What every warning of this kind means for the writes of some guest or mount.
+    pub(crate) const fn writes(self) -> Writes {
+        match self {
+            Self::NoCopysets
+            | Self::Unavailable
+            | Self::GuestWaits
+            | Self::NvmeUnserved
+            | Self::FileSystemUnserved
+            | Self::MountsWaiting => Writes::Wait,
+            Self::Full | Self::TenantFull | Self::LostData | Self::MoveInDoubt => Writes::Refused,
+            _ => Writes::GoOn,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 
 pub(crate) mod catalogue_fetch;
 mod keys;
+pub(crate) mod owner;
 
 use crate::clock::unix_ms;
 use crate::config::Config;
@@ -40,6 +41,8 @@ pub enum Source<'a> {
     /// A file from `spline mds backup`, or a data directory of any build, which may be the
     /// configured one.
     Path(&'a Path),
+    /// The data directory of a server that had all changes when the others were lost.
+    UpToDate(&'a Path),
     /// The catalogue that chunkservers keep, and the server that they send it to.
     Chunkservers(CatalogueServer),
 }
@@ -68,6 +71,13 @@ async fn restore_from(
     key: Option<&Path>,
     config: &Config,
 ) -> anyhow::Result<()> {
+    let (source, is_up_to_date) = match source {
+        Source::UpToDate(path) => {
+            ensure!(path.is_dir(), "only a data_dir can be up to date: path={}", path.display());
+            (Source::Path(path), true)
+        }
+        other => (other, false),
+    };
     let dir = &config.data_dir;
     fs::create_dir_all(dir).with_context(|| {
         format!("can not create the data directory: data_dir={}", dir.display())
@@ -75,7 +85,9 @@ async fn restore_from(
     let _alone = data_dir::lock(dir)?;
 
     let is_in_place = match source {
-        Source::Path(path) => path.canonicalize().ok() == Some(dir.canonicalize()?),
+        Source::Path(path) | Source::UpToDate(path) => {
+            path.canonicalize().ok() == Some(dir.canonicalize()?)
+        }
         Source::Chunkservers(_) => false,
     };
     let mut others = fs::read_dir(dir)?
@@ -96,7 +108,7 @@ async fn restore_from(
         Source::Path(path) if path.is_dir() => {
             read_dir(path, &unfinished).map(|(state, lock)| (state, Some(lock)))?
         }
-        Source::Path(path) => {
+        Source::Path(path) | Source::UpToDate(path) => {
             let read = fs::read(path).and_then(|bytes| dump::read(&bytes));
             (read.with_context(|| format!("can not restore path={}", path.display()))?.0, None)
         }
@@ -146,7 +158,11 @@ async fn restore_from(
         );
     }
     state.forget_members();
-    state.begin_recovery(unix_ms());
+    if is_up_to_date {
+        state.begin_recovery_up_to_date(unix_ms());
+    } else {
+        state.begin_recovery(unix_ms());
+    }
     install(&state, dir).with_context(|| {
         format!("can not write the tables, repeat the restore: data_dir={}", dir.display())
     })

@@ -24,6 +24,7 @@ pub(crate) mod salvage;
 mod scheduler_tick;
 pub(crate) mod scrub;
 pub(crate) mod status;
+pub(crate) mod stop_check;
 
 use crate::clock::unix_ms;
 use crate::ops::context::Context;

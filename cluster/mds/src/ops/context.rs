@@ -2,11 +2,12 @@
 //!
 //! Locks are held briefly and never across an await. Code that needs several locks takes them in
 //! this order: state (in the meta log), topology, leases, transfers, worker registry, waiters,
-//! reports of hosts, portals, gateways, placements of file systems, mirrors.
+//! reports of hosts, portals, gateways, placements of file systems, mirrors, reports of agents.
 
 use crate::clock::CheckedClock;
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::ops::soft_state::agent_reports::AgentReports;
 use crate::ops::soft_state::file_placements::FilePlacements;
 use crate::ops::soft_state::gateway_registry::GatewayRegistry;
 use crate::ops::soft_state::host_reports::Reports;
@@ -79,6 +80,7 @@ pub(crate) struct Context {
     pub gateway_news: Notify,
     file_placements: Mutex<FilePlacements>,
     mirrors: Mutex<MirrorRegistry>,
+    agents: Mutex<AgentReports>,
     /// Notified when the orders of a file server may have changed.
     pub file_server_news: Notify,
     /// Notified of each report.
@@ -122,6 +124,7 @@ impl Context {
             file_placements: Mutex::new(FilePlacements::new(first_number, now)),
             file_server_news: Notify::new(),
             mirrors: Mutex::new(MirrorRegistry::new(now)),
+            agents: Mutex::new(AgentReports::new(now)),
             freshness,
         }
     }
@@ -261,6 +264,11 @@ impl Context {
     /// Locks what is known of sites and mirrors.
     pub(crate) fn mirrors(&self) -> MutexGuard<'_, MirrorRegistry> {
         self.mirrors.lock()
+    }
+
+    /// Locks what agents have said of their hosts.
+    pub(crate) fn agents(&self) -> MutexGuard<'_, AgentReports> {
+        self.agents.lock()
     }
 
     /// Locks the leases of waiting gateways.

@@ -9,7 +9,8 @@
 //! take; [`condition_log`] logs. `task_warnings` warns of workers, tasks, backups and schedules,
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
-//! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors.
+//! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors,
+//! [`host_warnings`] of whole hosts and of what their agents see.
 //! `space_warnings` warns of disks without room, and `space_phrases` tells what holds them.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
@@ -18,6 +19,7 @@ pub(crate) mod copyset_survey;
 mod copyset_warnings;
 mod file_system_warnings;
 mod gateway_warnings;
+pub(crate) mod host_warnings;
 mod loss_warnings;
 pub(crate) mod mirror_info;
 mod mirror_warnings;
@@ -124,7 +126,6 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
         let why = lack(&sites(state, topology, now), config)
             .map_or_else(|| "they are being created".to_owned(), |lack| lack.to_string());
         let text = format!("the cluster has no copysets yet, so nothing can be written: {why}");
-        condition.writes = Writes::Wait;
         condition.warn_about(Kind::NoCopysets, why, text);
     }
 

@@ -3,6 +3,7 @@
 //! [`Context`](crate::ops::context::Context) holds these types, and the operations use them. Must
 //! never know: the operations, generated types.
 
+pub(crate) mod agent_reports;
 pub(crate) mod file_placements;
 pub(crate) mod file_servers;
 mod found_pools;

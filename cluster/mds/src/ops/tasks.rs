@@ -12,6 +12,7 @@
 //! [`crate::metrics::tasks`] has the metrics.
 
 pub(crate) mod backups;
+mod group_schedules;
 mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;
@@ -57,6 +58,8 @@ pub(crate) struct Tasks {
     adding: tokio::sync::Mutex<()>,
     /// The backups that are being deleted.
     deleting: Mutex<Vec<Weak<Address>>>,
+    /// When the schedules were last compared with the group schedules.
+    groups_followed: Mutex<Option<std::time::Instant>>,
     /// Workers call another leadership by now.
     pub(in crate::ops) over: AtomicBool,
 }
@@ -71,6 +74,7 @@ impl Tasks {
             choosing: Default::default(),
             adding: Default::default(),
             deleting: Default::default(),
+            groups_followed: Default::default(),
             over: AtomicBool::new(false),
         }
     }

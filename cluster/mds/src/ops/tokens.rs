@@ -140,6 +140,26 @@ pub(crate) async fn add_link(
     log(context, TokenCommand::Add(code, link.clone())).await.map(|()| link)
 }
 
+/// Stores the token of a login that needed no link.
+pub(crate) async fn add_login(
+    context: &Context,
+    hash: TokenHash,
+    name: String,
+    role: TokenRole,
+) -> Result<(), Refusal> {
+    let Reading { earliest_ms: created_ms, steady_ms, .. } = context.clock.read();
+    let login = Token {
+        name,
+        purpose: Purpose::Login,
+        role,
+        prefix: String::new(),
+        tenant: TenantId::OPERATOR,
+        created_ms,
+        expires_ms: Some(after(steady_ms, LOGIN_TIME)),
+    };
+    log(context, TokenCommand::Add(hash, login)).await
+}
+
 /// Replaces a link by a login.
 ///
 /// # Errors

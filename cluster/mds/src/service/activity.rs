@@ -34,6 +34,13 @@ pub(super) struct ActivityReports {
     watchers: Watchers,
 }
 
+impl ActivityReports {
+    /// The sums of all volumes. That does not count as watching.
+    pub(super) fn sums(&mut self) -> pb::TopReply {
+        ranked(&self.gateways.current(Instant::now()), |_| true, Order::Iops, 0)
+    }
+}
+
 /// Takes a report.
 fn post(service: &Service, put: impl FnOnce(&mut ActivityReports, Instant)) -> pb::ActivityReceipt {
     let now = Instant::now();

@@ -5,6 +5,7 @@ use super::millis;
 use super::routes::{Call, Routes};
 use crate::ops::chunkservers::admission::{OldCopy, Process};
 use crate::ops::chunkservers::disks::{Disk, DiskAction, Disks};
+use crate::ops::chunkservers::stop_check::StopCheck;
 use crate::ops::hosts;
 use crate::ops::leadership::Leadership;
 use spline_metadata::refusal::Refusal;
@@ -16,6 +17,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .route(pb::disks::Look, look)
         .route(pb::disks::Drain, drain)
+        .route(pb::disks::CheckDrain, check_drain)
+        .route(pb::disks::CheckStop, check_stop)
         .route(pb::disks::Keep, keep)
         .route(pb::disks::Forget, forget)
         .route(pb::disks::Lose, lose)
@@ -37,6 +40,22 @@ async fn drain(
     asked: pb::DisksRequest,
 ) -> Result<pb::DisksReply, Refusal> {
     execute(leadership, DiskAction::Drain, &asked.what).await
+}
+
+async fn check_drain(
+    leadership: &Leadership,
+    asked: pb::DisksRequest,
+) -> Result<pb::DisksReply, Refusal> {
+    leadership.cluster.check_drain(&asked.what).await.map(reply)
+}
+
+async fn check_stop(
+    leadership: &Leadership,
+    asked: pb::DisksRequest,
+) -> Result<pb::CheckStopReply, Refusal> {
+    let (StopCheck { obstacles, outages, notes }, has_disks) =
+        leadership.cluster.check_stop(&asked.what).await?;
+    Ok(pb::CheckStopReply { obstacles, outages, notes, has_disks })
 }
 
 async fn keep(leadership: &Leadership, asked: pb::DisksRequest) -> Result<pb::DisksReply, Refusal> {

@@ -62,6 +62,7 @@ async fn list(
         term: overview.term,
         members,
         warnings: overview.warning.into_iter().collect(),
+        up_to_date: overview.is_up_to_date,
     };
     let headers = service.answered(pb::members::List::LABEL, Duration::ZERO);
     Ok(Response::from_parts(headers, reply, Extensions::new()))
@@ -96,6 +97,7 @@ fn member(server: Server) -> pb::MemberStatus {
         id: server.id.0,
         role: server.role.to_owned(),
         address: server.address.to_string(),
+        host: server.host,
         behind: server.behind,
         heard_ms: server.heard.map(millis),
         version: server.version,

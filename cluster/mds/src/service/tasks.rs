@@ -1,14 +1,20 @@
 //! The services `Tasks` and `Schedules`. For the command line and orchestrators.
 
+use super::label_list;
 use super::routes::Routes;
 use super::{name, optional_name};
 use crate::ops::leadership::Leadership;
+use crate::ops::quotas::check_prefix;
 use crate::ops::soft_state::worker_registry::Worker;
 use crate::ops::tasks::schedules::ScheduleInfo;
+use spline_metadata::record::operations::{GroupSchedule, ScheduleGroup};
 use spline_metadata::record::tasks::{Attempt, Findings, Progress, RowId, Stage, Task, Work};
 use spline_metadata::refusal::Refusal;
+use spline_metadata::task_table::group_schedules::GroupCount;
 use spline_metadata::task_table::no_such_task;
 use spline_rpc::{mds as pb, token};
+use spline_types::LabelSelector;
+use spline_types::ordered::set_of;
 use std::time::Instant;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -19,6 +25,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::tasks::Cancel, cancel_task)
         .route(pb::schedules::Set, set_schedule)
         .route(pb::schedules::List, list_schedules)
+        .route(pb::schedules::SetGroup, set_group_schedule)
 }
 
 async fn flatten_task(
@@ -84,7 +91,47 @@ async fn list_schedules(
     let only = optional_name(&asked.volume)?;
     let all = leadership.tasks.schedules(only.as_ref(), asked.backups).await?;
     let covered = all.iter().filter(|it| token::covers(it.volume.as_str()));
-    Ok(pb::ListSchedulesReply { schedules: covered.map(schedule).collect() })
+    let groups = match only.is_none() && !token::is_scoped() {
+        true => leadership.tasks.group_schedules(asked.backups).await?,
+        false => Vec::new(),
+    };
+    Ok(pb::ListSchedulesReply {
+        schedules: covered.map(schedule).collect(),
+        groups: groups.into_iter().map(group_schedule).collect(),
+    })
+}
+
+async fn set_group_schedule(
+    leadership: &Leadership,
+    asked: pb::GroupSchedule,
+) -> Result<pb::SetGroupScheduleReply, Refusal> {
+    if !asked.prefix.is_empty() {
+        check_prefix(&asked.prefix)?;
+    }
+    let selectors = label_list::<LabelSelector>(&asked.selectors)?;
+    let selectors = Vec::from_iter(set_of(selectors.iter().map(ToString::to_string)));
+    let store = asked.backups.then_some(asked.store);
+    let group = ScheduleGroup { prefix: asked.prefix, selectors, store };
+
+    let is_off = asked.rule.trim().eq_ignore_ascii_case("off");
+    let rule = (!is_off).then(|| asked.rule.parse().map_err(Refusal::invalid)).transpose()?;
+    let group = leadership.tasks.schedule_group(group, rule).await?;
+    let mut all = leadership.tasks.group_schedules(asked.backups).await?.into_iter();
+    let schedule = all.find(|(it, _)| it.group == group).map(group_schedule);
+    Ok(pb::SetGroupScheduleReply { schedule })
+}
+
+fn group_schedule((schedule, count): (GroupSchedule, GroupCount)) -> pb::GroupSchedule {
+    let ScheduleGroup { prefix, selectors, store } = schedule.group;
+    pb::GroupSchedule {
+        prefix,
+        selectors,
+        backups: store.is_some(),
+        store: store.unwrap_or_default(),
+        rule: schedule.rule.to_string(),
+        volumes: count.volumes,
+        uncovered: count.uncovered,
+    }
 }
 
 /// The message for a task as it is now.
@@ -182,6 +229,7 @@ fn schedule(shown: &ScheduleInfo) -> pb::Schedule {
         next_time: row.rule.show(row.due_ms()),
         time_zone: row.rule.zone_name().to_owned(),
         stale: shown.is_stale,
+        of_group: row.of_group,
         last_unix_ms: row.last_ms,
         error: row.trouble(),
     }

@@ -144,7 +144,7 @@ async fn log_out(
     Ok(pb::RemoveTokenReply { existed: tokens::log_out(&leadership.context, hash).await? })
 }
 
-fn hash(text: &str) -> Result<TokenHash, Refusal> {
+pub(super) fn hash(text: &str) -> Result<TokenHash, Refusal> {
     text.parse::<TokenHash>().map_err(|error| Refusal::invalid(error.to_string()))
 }
 

@@ -164,6 +164,7 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
 
     pb::Volume {
         id: volume.id.get(),
+        last_backup_unix_ms: volume.last_backup.map(|backup| backup.cut_ms),
         name: volume.name.to_string(),
         tenant: TenantName::of_volume(volume.name.as_str())
             .filter(|_| !volume.id.tenant().is_operator())

@@ -121,6 +121,7 @@ fn put_key(dump: &mut Vec<u8>, key: Key) {
         Key::NvmeExport(id) => (14, Some(id), None),
         Key::Sites => (15, None, None),
         Key::Mirror(_) => (16, None, None),
+        Key::Operations => (17, None, None),
     };
 
     dump.put_u8(kind);
@@ -160,6 +161,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
         14 => Key::NvmeExport(VolumeId::new(rest.try_get_u64_le()?)),
         15 => Key::Sites,
         16 => Key::Mirror(MirrorId(rest.try_get_u64_le()?)),
+        17 => Key::Operations,
         kind => return Err(invalid(format!("metadata has a row of an unknown kind: kind={kind}"))),
     })
 }

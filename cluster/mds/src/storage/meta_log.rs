@@ -87,10 +87,9 @@ impl MetaLog {
         Arc::clone(&self.store)
     }
 
-    /// A warning if metadata servers do not answer, or several of them can not bear the loss of
-    /// one.
-    pub(crate) fn servers_warning(&self) -> Option<String> {
-        Some(Voters::of(&self.group)).filter(|voters| voters.all.len() > 1)?.warning()
+    /// The metadata servers, as this one sees them.
+    pub(crate) fn voters(&self) -> Voters {
+        Voters::of(&self.group)
     }
 
     fn lease(&self) -> BoxFuture<'_, Result<ReadLease, ProposeError>> {

@@ -83,6 +83,7 @@ const POOLS: &str = "pools";
 const QUOTAS: &str = "quotas";
 const TOKENS: &str = "tokens";
 const SITES: &str = "sites";
+const OPERATIONS: &str = "operations";
 const APPLIED: &str = "applied";
 const CHECKPOINT: &str = "checkpoint";
 
@@ -267,6 +268,7 @@ impl Reading {
             (Key::Quotas, QUOTAS),
             (Key::Tokens, TOKENS),
             (Key::Sites, SITES),
+            (Key::Operations, OPERATIONS),
         ] {
             if let Some(row) = self.0.open_table(META).map_err(unread)?.get(name).map_err(unread)? {
                 visit(key, row.value())?;
@@ -358,6 +360,7 @@ fn put(
             Key::Audit(number) => put_row(&mut audit, number, row)?,
             Key::NvmeExport(id) => put_row(&mut nvme_exports, id.get(), row)?,
             Key::Sites => put_row(&mut write.open_table(META)?, SITES, row)?,
+            Key::Operations => put_row(&mut write.open_table(META)?, OPERATIONS, row)?,
             Key::Mirror(id) => put_row(&mut mirrors, id.0, row)?,
         }
     }

@@ -306,6 +306,9 @@ pub struct Schedule {
     pub unpruned: Option<RowId>,
     /// Why that deletion fails.
     pub prune_error: String,
+    /// A group schedule has set it, and may change or remove it. Not before level 7.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub of_group: bool,
 }
 
 /// Keeps a backup for a restore. The row is there before the pin in the store, so that none is

@@ -17,6 +17,21 @@ pub(super) const RETRY_MS: u64 = 60_000;
 const SKEW_MS: u64 = 60_000;
 
 impl Schedule {
+    /// One that has not run yet.
+    pub(super) fn new(volume: VolumeId, store: Option<String>, rule: Rule, next_ms: u64) -> Self {
+        Self {
+            volume,
+            store,
+            rule,
+            next_ms,
+            last_ms: 0,
+            error: String::new(),
+            unpruned: None,
+            prune_error: String::new(),
+            of_group: false,
+        }
+    }
+
     /// What is wrong with it; empty if nothing.
     pub fn trouble(&self) -> String {
         let mut troubles = [self.error.clone(), self.prune_error.clone()]
@@ -133,27 +148,17 @@ impl MetaState {
     ) -> Result<(), Refusal> {
         store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
         match self.task_table.schedule_of(volume, store.as_deref()) {
-            Some((_, old)) if old.rule == rule => {}
-            Some((id, _)) => {
-                self.task_table.change_schedule(id, |old| (old.rule, old.next_ms) = (rule, next_ms))
-            }
+            Some((_, old)) if old.rule == rule && !old.of_group => {}
+            Some((id, _)) => self.task_table.change_schedule(id, |old| {
+                (old.rule, old.next_ms, old.of_group) = (rule, next_ms, false);
+            }),
             None => {
                 require_room(
                     self.task_table.schedules.len(),
                     ROWS_MAX,
                     "schedules, turn some off",
                 )?;
-                let (error, prune_error) = Default::default();
-                self.add_task_row(Row::Schedule(Schedule {
-                    volume,
-                    store,
-                    rule,
-                    next_ms,
-                    last_ms: 0,
-                    error,
-                    unpruned: None,
-                    prune_error,
-                }));
+                self.add_task_row(Row::Schedule(Schedule::new(volume, store, rule, next_ms)));
             }
         }
         Ok(())

@@ -259,8 +259,11 @@ impl MetaState {
             })
         });
         let tasks = open.iter().filter(move |(_, task)| task.work.store() == Some(name));
+        let groups = self.operations.group_schedules.iter();
+        let groups = groups.filter(move |it| it.group.store.as_deref() == Some(name));
         self.tier_users(name)
             .chain(pins)
+            .chain(groups.map(|_| "a group schedule, see spline backup schedule".to_owned()))
             .chain(schedules)
             .chain(tasks.map(|(id, _)| format!("task {id}, wait for it or cancel it")))
     }

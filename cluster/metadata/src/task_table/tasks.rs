@@ -7,8 +7,10 @@ use crate::command::tasks::Ending;
 use crate::record::tasks::{
     Attempt, Backup, Cleanup, Findings, Progress, RowId, Stage, Task, Work,
 };
+use crate::record::{LastBackup, Volume};
 use crate::refusal::Refusal;
 use crate::row_key::Key;
+use spline_types::Level;
 use spline_types::{Era, VolumeId};
 use std::collections::BTreeSet;
 
@@ -315,6 +317,12 @@ impl MetaState {
     pub(super) fn end_task(&mut self, id: RowId, mut task: Task, now_ms: u64) {
         match (&task.work, task.stage) {
             (Work::Flatten(volume), Stage::Done) => self.flattened(*volume),
+            (Work::Backup(backup), Stage::Done) if self.level() >= Level::OPERATIONS => {
+                let made = LastBackup { era: backup.era, cut_ms: backup.cut_ms };
+                // An older snapshot may be backed up later. Eras order them on any clock.
+                let note = |it: &mut Volume| it.last_backup = it.last_backup.max(Some(made));
+                self.change_volume(backup.address.volume, note);
+            }
             (Work::DeleteTier { folder, .. }, Stage::Done) => {
                 self.task_table.forget_abandoned(|settings| settings.folder == *folder);
             }

@@ -145,6 +145,9 @@ impl Ticker {
             if let Some(id) = engine.mounts.ids_of(is_gone).first() {
                 engine.evict(*id, "it has been silent for too long")?;
             }
+            if let Some(id) = engine.mounts.replaced() {
+                engine.evict(id, "its host has mounted again")?;
+            }
         }
         self.report(engine, now)
     }

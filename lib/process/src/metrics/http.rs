@@ -19,15 +19,33 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Those of the stream, including time-outs.
-pub fn answer(mut stream: impl Read + Write, registry: &Registry) -> io::Result<()> {
+pub fn answer(stream: impl Read + Write, registry: &Registry) -> io::Result<()> {
+    answer_with(stream, registry, None)
+}
+
+/// Returns the JSON of `/targets`, from which Prometheus discovers targets; `None` if it is unknown.
+pub type Targets = dyn Fn() -> Option<String> + Send;
+
+/// As [`answer`], and serves `/targets` too.
+pub(super) fn answer_with(
+    mut stream: impl Read + Write,
+    registry: &Registry,
+    targets: Option<&Targets>,
+) -> io::Result<()> {
     let head = read_head(&mut stream)?;
-    let (status, kind, body) = match judge(&head) {
-        Ok(()) => {
+    let refusal = |status| (status, "text/plain; charset=utf-8", format!("{status}\n"));
+    let (status, kind, body) = match (path_of(&head), targets) {
+        (Ok(b"/targets"), Some(targets)) => match targets() {
+            Some(body) => ("200 OK", "application/json", body),
+            None => refusal("503 Service Unavailable"),
+        },
+        (Ok(b"/metrics"), _) => {
             let mut body = String::new();
             encode(&mut body, registry).map_err(io::Error::other)?;
             ("200 OK", "application/openmetrics-text; version=1.0.0; charset=utf-8", body)
         }
-        Err(status) => (status, "text/plain; charset=utf-8", format!("{status}\n")),
+        (Ok(_), _) => refusal("404 Not Found"),
+        (Err(status), _) => refusal(status),
     };
     let head = format!(
         "HTTP/1.1 {status}\r\n\
@@ -59,8 +77,8 @@ fn read_head(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Checks that a request head asks for the metrics. If not, returns the HTTP status that says why.
-fn judge(head: &[u8]) -> Result<(), &'static str> {
+/// The path that a request head asks for, or the HTTP status of its refusal.
+fn path_of(head: &[u8]) -> Result<&[u8], &'static str> {
     if !head.windows(4).any(|four| four == b"\r\n\r\n") {
         return Err(if head.len() >= HEAD_BYTES_MAX {
             "431 Request Header Fields Too Large"
@@ -72,8 +90,7 @@ fn judge(head: &[u8]) -> Result<(), &'static str> {
     let mut words = line.split(|byte| *byte == b' ');
     match (words.next(), words.next(), words.next()) {
         (Some(b"GET"), Some(target), Some(b"HTTP/1.1" | b"HTTP/1.0")) => {
-            let path = target.split(|byte| *byte == b'?').next().unwrap_or_default();
-            if path == b"/metrics" { Ok(()) } else { Err("404 Not Found") }
+            Ok(target.split(|byte| *byte == b'?').next().unwrap_or_default())
         }
         (Some(_), Some(_), Some(b"HTTP/1.1" | b"HTTP/1.0")) => Err("405 Method Not Allowed"),
         _ => Err("400 Bad Request"),
@@ -86,20 +103,19 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn only_get_metrics_is_served() {
-        assert_eq!(judge(b"GET /metrics HTTP/1.1\r\n\r\n"), Ok(()));
-        assert_eq!(judge(b"GET /metrics?x=1 HTTP/1.0\r\nA: b\r\n\r\n"), Ok(()));
-        assert_eq!(judge(b"GET / HTTP/1.1\r\n\r\n"), Err("404 Not Found"));
-        assert_eq!(judge(b"POST /metrics HTTP/1.1\r\n\r\n"), Err("405 Method Not Allowed"));
-        assert_eq!(judge(b"GET /metrics SPDY\r\n\r\n"), Err("400 Bad Request"));
-        assert_eq!(judge(b"GET /metrics HTTP/1.1\r\n"), Err("400 Bad Request"));
-        assert_eq!(judge(&[b'a'; HEAD_BYTES_MAX]), Err("431 Request Header Fields Too Large"));
+    fn only_a_get_names_a_path() {
+        assert_eq!(path_of(b"GET /metrics HTTP/1.1\r\n\r\n"), Ok(&b"/metrics"[..]));
+        assert_eq!(path_of(b"GET /metrics?x=1 HTTP/1.0\r\nA: b\r\n\r\n"), Ok(&b"/metrics"[..]));
+        assert_eq!(path_of(b"POST /metrics HTTP/1.1\r\n\r\n"), Err("405 Method Not Allowed"));
+        assert_eq!(path_of(b"GET /metrics SPDY\r\n\r\n"), Err("400 Bad Request"));
+        assert_eq!(path_of(b"GET /metrics HTTP/1.1\r\n"), Err("400 Bad Request"));
+        assert_eq!(path_of(&[b'a'; HEAD_BYTES_MAX]), Err("431 Request Header Fields Too Large"));
     }
 
     proptest! {
         #[test]
         fn no_head_panics(head in proptest::collection::vec(any::<u8>(), 0..600)) {
-            let _ = judge(&head);
+            let _ = path_of(&head);
         }
     }
 }

@@ -2,15 +2,16 @@
 //! it knows.
 
 use super::Members;
+use crate::ops::host_names::name_at;
 use crate::storage::voters::Voters;
+use spline_metadata::record::is_majority;
 use spline_metadata::record::members::MemberId;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Why a server that does not lead knows no leader either.
 const NO_LEADER: &str = "no metadata server leads: start a majority of them, or repair the network between them; if a \
-     majority is lost for good, run spline-mds restore, as the manual's page \"When disks or \
-     hosts are lost\" says";
+     majority is lost for good, see the plan of: spline cluster recover";
 
 /// The group.
 #[derive(Clone, Debug)]
@@ -21,6 +22,8 @@ pub(crate) struct Overview {
     pub servers: Vec<Server>,
     /// What an operator should know.
     pub warning: Option<String>,
+    /// This process has heard a majority, and has all changes that those had.
+    pub is_up_to_date: bool,
 }
 
 /// One server.
@@ -32,6 +35,8 @@ pub(crate) struct Server {
     pub role: &'static str,
     /// Where it is reached.
     pub address: SocketAddr,
+    /// The name of its host, or else its IP address.
+    pub host: String,
     /// Entries of the leader's log that it lacks.
     pub behind: Option<u64>,
     /// Time since it answered.
@@ -79,6 +84,7 @@ impl Members {
                 id,
                 role,
                 address,
+                host: self.leaderships.meta_log.peek(|state| name_at(state, address.ip())),
                 behind: known.and_then(|voter| voter.behind),
                 heard: known.map_or(greeted, |voter| voter.heard),
                 version: version.unwrap_or_default(),
@@ -92,6 +98,15 @@ impl Members {
 
         let warning =
             if leads { voters.warning() } else { Some(self.why_not_leading().to_owned()) };
-        Overview { term: self.group.status().term, servers, warning }
+        let is_up_to_date = leads || self.has_all_heard_changes(&voters);
+        Overview { term: self.group.status().term, servers, warning, is_up_to_date }
+    }
+
+    fn has_all_heard_changes(&self, voters: &Voters) -> bool {
+        let (own, votes) = (self.leaderships.meta_log.revision(), voters.those(|it| it.votes));
+        let peer_infos = self.peer_infos.lock();
+        let heard = votes.iter().filter(|id| **id == voters.me || peer_infos.contains_key(id));
+        is_majority(heard.count(), votes.len())
+            && peer_infos.values().all(|(peer_info, _)| peer_info.revision <= own)
     }
 }

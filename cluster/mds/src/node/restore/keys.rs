@@ -18,6 +18,7 @@ pub(super) const SCRATCH: &str = "restore.trust";
 /// no key, so only the first must be readable.
 pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Keys> {
     let beside = match source {
+        Source::UpToDate(dir) => Some(dir.join(keyring::FILE)),
         Source::Path(path) if path.is_dir() => Some(path.join(keyring::FILE)),
         Source::Path(path) => Some(path.with_added_extension("key")),
         Source::Chunkservers(_) => None,

@@ -4,6 +4,7 @@
 //! never know: generated types.
 
 use super::Cluster;
+use super::stop_check::{StopCheck, whole_hosts};
 use crate::config::Config;
 use spline_metadata::MetaState;
 use spline_metadata::command::replicas::Decision;
@@ -15,6 +16,8 @@ use spline_metadata::replicas::hosts::MAINTENANCE_MAX;
 use spline_scheduler::topology::{ServerState, Topology};
 use spline_scheduler::{Limits, View, leader_balance, removal_safety};
 use spline_types::ChunkserverId;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// What an operator wants for some chunkservers.
@@ -144,6 +147,11 @@ impl Cluster {
             commands(action, &ids, &view, state.pools(), &self.context.config, now_ms)
         })?;
 
+        if matches!(action, DiskAction::Maintain(_))
+            && let Some(obstacle) = self.check_stop(what).await?.0.obstacles.into_iter().next()
+        {
+            return Err(Refusal::precondition(obstacle));
+        }
         if action == (DiskAction::Lose { force: false }) {
             self.ensure_quorums_stay(&ids)?;
         }
@@ -170,6 +178,44 @@ impl Cluster {
             DiskAction::Forget => Ok(before),
             _ => self.disks(Some(what), Duration::MAX).await,
         }
+    }
+
+    /// Refuses a drain as [`Self::execute`] would, but changes nothing.
+    ///
+    /// # Errors
+    /// As there.
+    pub(crate) async fn check_drain(&self, what: &str) -> Result<Disks, Refusal> {
+        let disks = self.disks(Some(what), Duration::MAX).await?;
+        let ids = Vec::from_iter(disks.disks.iter().map(|disk| disk.row.id));
+        self.context.meta_log.peek(|state| {
+            let view = self.view(state, Instant::now());
+            commands(DiskAction::Drain, &ids, &view, state.pools(), &self.context.config, 0)
+        })?;
+        Ok(disks)
+    }
+
+    /// Checks the stop of the hosts that `what` names as a whole. Also returns whether it names
+    /// chunkservers.
+    ///
+    /// # Errors
+    /// `NotFound` if it names nothing.
+    pub(crate) async fn check_stop(&self, what: &str) -> Result<(StopCheck, bool), Refusal> {
+        let name = what.strip_prefix("host=").unwrap_or(what).to_ascii_lowercase();
+        let is_one_process = what.parse::<u32>().is_ok() || what.parse::<SocketAddr>().is_ok();
+
+        let look = |state: &MetaState| {
+            let has_joined = state.register().joined().any(|(host, _)| host.as_str() == name);
+            let mut members = state.members().servers.values();
+            let is_known = has_joined || members.any(|it| it.address.ip().to_string() == name);
+            let (hosts, has_disks) = match select(state, what) {
+                Ok(_) if is_one_process => (BTreeSet::new(), true),
+                Ok(ids) => (whole_hosts(state, &ids), true),
+                Err(_) if is_known => ([name.as_str()].into(), false),
+                Err(refusal) => return Err(refusal),
+            };
+            Ok((StopCheck::of(&self.context, state, &hosts), has_disks))
+        };
+        self.context.meta_log.read(look).await?
     }
 
     /// Spreads leadership rapidly for the next seconds. Returns whether it is even.

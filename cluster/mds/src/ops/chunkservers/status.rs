@@ -6,8 +6,9 @@
 
 use super::Cluster;
 use crate::clock::unix_ms;
-use crate::condition::Condition;
+use crate::condition::{Condition, causes};
 use crate::metrics::Levels;
+use crate::metrics::backups::BackupAges;
 use crate::metrics::mirrors::MirrorLevels;
 use crate::metrics::pools::PoolLevels;
 use crate::metrics::tenants::TenantLevels;
@@ -15,10 +16,12 @@ use crate::ops::context::Context;
 use crate::ops::file_systems;
 use crate::ops::health::condition_log::{Change, LoggedWarnings};
 use crate::ops::health::copyset_survey::{Health, PAUSE_PER_COPYSET, Share, Survey};
+use crate::ops::health::host_warnings::disk_report;
 use crate::ops::health::mirror_info::MirrorInfo;
 use crate::ops::health::rebuild_estimate::Goal;
 use crate::ops::health::volume_health::VolumeSurvey;
 use crate::ops::health::{Past, Scene, condition};
+use crate::ops::soft_state::agent_reports::DiskReport;
 use crate::ops::trust_plan::View;
 use spline_metadata::MetaState;
 use spline_metadata::pools::PoolTable;
@@ -56,6 +59,8 @@ pub(crate) struct Status {
     pub volumes: usize,
     /// Writes and warnings.
     pub condition: Condition,
+    /// The warnings, each under its cause.
+    pub causes: Vec<causes::Cause>,
     /// All chunkservers.
     pub servers: Vec<ServerStatus>,
     /// All copysets.
@@ -90,6 +95,8 @@ pub(crate) struct ServerStatus {
     pub maintained_for: Duration,
     /// Its replicas are known to have all changes that have a stamp.
     pub has_closed_volumes: bool,
+    /// What its host's agent says of its disk.
+    pub disk: DiskReport,
 }
 
 /// What is still to be copied.
@@ -186,6 +193,7 @@ impl Cluster {
         if self.watch.lock().next_count.is_none_or(|next| next <= now) {
             let (counts, took) = self.context.meta_log.peek(|state| {
                 let begun = Instant::now();
+                self.context.metrics.backups.set(&BackupAges::of(state, unix_ms()));
                 (survey.count(state), begun.elapsed())
             });
             let mut watch = self.watch.lock();
@@ -234,6 +242,7 @@ impl Cluster {
             maintained_for: scene.maintained_for(row.id),
             has_closed_volumes: self.evidence.lock().completeness.before(state, row.id)
                 > state.last_stamp(),
+            disk: disk_report(&self.context.agents(), row, host).cloned().unwrap_or_default(),
         };
 
         let servers = state
@@ -242,6 +251,7 @@ impl Cluster {
             .map(server)
             .collect();
         let rebuild = left(Goal::Rebuild);
+        let now_ms = scene.now_ms;
         drop((watch, topology));
 
         condition.name_volumes(state, &survey);
@@ -249,6 +259,7 @@ impl Cluster {
             cluster: state.cluster().to_owned(),
             level: state.level(),
             volumes: state.volume_count(),
+            causes: condition.causes(&state.operations().mutes, now_ms),
             condition,
             servers,
             copysets: survey.copysets,
@@ -274,8 +285,9 @@ impl Cluster {
 
     fn condition(&self, scene: &Scene, survey: &Survey, past: &Past) -> Condition {
         let mut condition = condition(scene, survey, past);
-        if let Some(text) = self.context.meta_log.servers_warning() {
-            condition.warn_of_metadata(text);
+        // On an old copy, all hosts would seem to be down.
+        if !scene.topology.is_outdated() {
+            condition.warn_of_silent_hosts(&self.context, scene, survey);
         }
         condition.warn_of_clock(self.context.clock.read());
         condition.warn_of_silent_gateways(scene.state, &self.context.leases(), scene.now);
@@ -292,6 +304,7 @@ impl Cluster {
         condition.warn_of_tenants(scene.state, scene.topology);
         condition.warn_of_file_systems(scene.state, &self.context.file_placements());
         condition.warn_of_mirrors(scene, &mut self.context.mirrors());
+        condition.warn_of_agents(&self.context.agents(), scene, survey);
         self.context.recovery.amend(scene.state, condition)
     }
 }

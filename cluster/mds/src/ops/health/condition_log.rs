@@ -56,10 +56,10 @@ mod tests {
     use super::*;
 
     fn condition(warnings: &[(&'static str, &str)]) -> Condition {
-        let warning = |(kind, text): &(&'static str, &str)| Warning {
-            kind: *Kind::ALL.iter().find(|it| it.name() == *kind).expect("a kind"),
-            text: (*text).to_owned(),
-            subject: if *kind == "down" { text } else { "" }.to_owned(),
+        let warning = |(kind, text): &(&'static str, &str)| {
+            let subject = if *kind == "down" { text } else { "" }.to_owned();
+            let kind = *Kind::ALL.iter().find(|it| it.name() == *kind).expect("a kind");
+            Warning::new(kind, subject, (*text).to_owned())
         };
         Condition { writes: Writes::Wait, warnings: warnings.iter().map(warning).collect() }
     }

@@ -8,6 +8,7 @@ mod shortage;
 
 use super::Scene;
 use super::rebuild_estimate::Goal;
+use crate::condition::causes::Source;
 use shortage::Shortage;
 use spline_metadata::record::{Copyset, is_majority};
 use spline_scheduler::cluster_view::server_state;
@@ -276,6 +277,26 @@ impl Survey {
     /// How many copysets are so.
     pub(crate) fn count(&self, is_so: impl Fn(&Health) -> bool) -> usize {
         self.copysets.iter().filter(|health| is_so(health)).count()
+    }
+
+    /// Whether a copyset without a quorum has a member on one of these chunkservers.
+    pub(super) fn needs(&self, disks: &[ChunkserverId]) -> bool {
+        let mut stuck = self.copysets.iter().filter(|it| !is_majority(it.living, it.members.len()));
+        stuck.any(|health| health.members.iter().any(|id| disks.contains(id)))
+    }
+
+    /// The members that take no part in the copysets that are so. Empty if one of those copysets
+    /// has all its members, and so another problem.
+    pub(super) fn absent_in(&self, is_so: impl Fn(&Health) -> bool) -> Vec<Source> {
+        let mut all = Vec::new();
+        for health in self.copysets.iter().filter(|health| is_so(health)) {
+            if health.living == health.members.len() {
+                return Vec::new();
+            }
+            let absent = health.troubles.iter().filter(|(_, it)| *it != Trouble::Behind);
+            all.extend(absent.map(|(id, _)| Source::Disk(*id)));
+        }
+        all
     }
 
     /// The chunkservers on which some replica has this trouble.

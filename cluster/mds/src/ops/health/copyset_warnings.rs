@@ -32,18 +32,24 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         } else {
             "bring back the disks that hang, and any chunkserver that is down"
         };
-        let text = format!(
+        let effect = format!(
             "reads and writes wait in {waiting} of {total} copysets, which have no leader or no \
-             majority: {remedy}{}",
-            salvage_hint(survey)
+             majority"
         );
-        condition.warn(Writes::Wait, Kind::Unavailable, text);
+        // Restored metadata first needs `mds accept-loss`, which its own warning names.
+        let hint = if scene.state.is_recovering() { String::new() } else { salvage_hint(survey) };
+        let warning =
+            condition.warn(Writes::Wait, Kind::Unavailable, format!("{effect}: {remedy}{hint}"));
+        // A copyset that waits although it has a majority has another problem.
+        if survey.count(|it| it.waits && is_majority(it.living, it.members.len())) == 0 {
+            warning.follows_from(survey.absent_in(|health| health.waits), effect);
+        }
     }
 }
 
 /// The next step if the chunkservers for which copysets wait never come back. Without `--yes` that
 /// command changes nothing.
-fn salvage_hint(survey: &Survey) -> String {
+pub(super) fn salvage_hint(survey: &Survey) -> String {
     let waiting = survey.copysets.iter().filter(|health| health.waits);
     let stuck = waiting.filter(|health| !is_majority(health.living, health.members.len()));
     let absent = stuck.flat_map(|health| &health.troubles).filter(|(_, it)| it.is_absence());
@@ -81,23 +87,33 @@ pub(super) fn warn_of_replicas(
         } else {
             "bring their chunkservers back, and do not empty or replace their disks"
         };
-        condition.warn(Writes::GoOn, Kind::LastReplica, format!("{have}: {remedy}"));
+        condition
+            .warn(Writes::GoOn, Kind::LastReplica, format!("{have}: {remedy}"))
+            .follows_from(survey.absent_in(Health::is_at_risk), have);
     }
 
+    let is_short = |health: &Health| health.state == "degraded" && health.living < health.wanted;
     let short: Vec<_> = survey
         .copysets
         .iter()
-        .filter(|health| health.state == "degraded" && health.living < health.wanted)
+        .filter(|health| is_short(health))
         .map(|health| (health.living, health.wanted))
         .collect();
     if let Some((living, wanted)) = short.iter().min() {
         let least = if short.iter().min() == short.iter().max() { "" } else { "as few as " };
-        let text = format!(
-            "{} of {total} copysets have {least}{living} of {wanted} replicas: {}",
-            short.len(),
-            outlook(scene, survey, speeds, short.len())
+        let have = format!(
+            "{} of {total} copysets have {least}{living} of {wanted} replicas",
+            short.len()
         );
-        condition.warn(Writes::GoOn, Kind::Degraded, text);
+        let outlook = outlook(scene, survey, speeds, short.len());
+        let effect = match outlook.strip_prefix("start what is down, or they are rebuilt") {
+            Some(when) => format!("{have}; they are rebuilt{when}"),
+            None if survey.is_rebuilding => format!("{have}: {outlook}"),
+            None => have.clone(),
+        };
+        condition
+            .warn(Writes::GoOn, Kind::Degraded, format!("{have}: {outlook}"))
+            .follows_from(survey.absent_in(is_short), effect);
     }
 
     let behind = survey
@@ -149,11 +165,14 @@ fn outlook_with_room(
     match pools.len() {
         0 => rebuild_outlook(scene, survey, speeds),
         all if all >= short && !survey.is_rebuilding => {
-            format!("{start}add {disks} in another zone: no chunkserver could take their place")
+            format!(
+                "{start}add {disks} in a zone that lacks a replica: no chunkserver could take \
+                 their place"
+            )
         }
         some => format!(
-            "{some} have no chunkserver for a further replica, so {start}add {disks} in another \
-             zone; the others: {}",
+            "{some} have no chunkserver for a further replica, so {start}add {disks} in a zone that \
+             lacks one; the others: {}",
             rebuild_outlook(scene, survey, speeds)
         ),
     }
@@ -237,7 +256,11 @@ fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
 /// Warns about replicas that are not where they should be.
 pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     for obstacle in scene.topology.obstacles().iter().take(LINES_MAX) {
-        condition.warn(Writes::GoOn, Kind::NoPlace, obstacle.clone());
+        let warning = condition.warn(Writes::GoOn, Kind::NoPlace, obstacle.clone());
+        if obstacle.contains("be rebuilt") {
+            let absent = survey.absent_in(|health| health.living < health.members.len());
+            warning.follows_from(absent, obstacle.clone());
+        }
     }
     let (shared, total) = (survey.in_one_zone, survey.copysets.len());
     if shared > 0 {
@@ -291,9 +314,9 @@ impl Condition {
             return;
         };
         let at_risk = survey.copysets.iter().filter(|health| health.is_at_risk());
-        warning.text += &match volumes_in(state, &at_risk.map(|health| health.id).collect()) {
+        warning.append(&match volumes_in(state, &at_risk.map(|health| health.id).collect()) {
             None => "; no volume has data there".to_owned(),
             Some(volumes) => format!("; volumes: {volumes}"),
-        };
+        });
     }
 }

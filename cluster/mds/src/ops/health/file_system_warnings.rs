@@ -1,15 +1,19 @@
 //! Warnings about file systems, their mounts and their servers.
 
 use super::phrases::{LINES_MAX, and_more, span};
-use crate::condition::Condition;
-use crate::condition::Kind;
+use crate::condition::causes::Source;
+use crate::condition::{Condition, Kind, Writes, named};
+use crate::ops::host_names::name_at;
 use crate::ops::soft_state::file_placements::{FilePlacements, FileSystemStatus};
 use spline_metadata::MetaState;
 use spline_rpc::activity_reporter::WAIT_MIN;
 use spline_types::VolumeName;
+use std::net::SocketAddr;
 
 /// A file system that is used so far is reported.
 const FULL_PERCENT: u64 = 95;
+/// With less free space than one large write takes, its mounts get errors.
+const FULL_BYTES: u64 = 4 << 20;
 
 /// Returns the text of a warning, if that is due.
 type Check = fn(&VolumeName, &FileSystemStatus) -> Option<String>;
@@ -33,23 +37,51 @@ impl Condition {
         for (kind, check) in CHECKS {
             let due = all.iter().filter_map(|(name, status)| Some((name, check(name, status)?)));
             for (name, text) in due.take(LINES_MAX) {
-                self.warn_about(kind, name.to_string(), text);
+                let warning = self.warn_about(kind, name.to_string(), text);
+                if kind == Kind::MountsSilent {
+                    let effect =
+                        format!("file system {name} hears nothing from some of its mounts");
+                    warning.follows_from([Source::SomeHost], effect);
+                }
             }
         }
+        if all.iter().any(|(_, status)| is_full(status)) {
+            self.writes = self.writes.max(Writes::Refused);
+        }
 
-        let mut down = placements.servers.down();
+        let down = placements.servers.down().filter(|address| !is_removed(state, address));
+        let down = Vec::from_iter(down.map(|address| match address.parse::<SocketAddr>() {
+            Ok(address) => name_at(state, address.ip()),
+            Err(_) => address.to_owned(),
+        }));
         if placements.servers.up().next().is_none() {
             let text = "no file server runs, so no file system can be mounted: start \
                         spline-fileserver on a host of the cluster";
             self.warn_about(Kind::NoFileServer, String::new(), text.to_owned());
-        } else if let Some(first) = down.next() {
-            let text = format!(
-                "these file servers are down; start spline-fileserver on their hosts: {}",
-                and_more(first, down.count())
+        } else if let Some(first) = down.first() {
+            let hosts = named(&down);
+            let text =
+                format!("file servers are down; start spline-fileserver on these hosts: {hosts}");
+            self.warn_about(Kind::FileServerDown, first.clone(), text).follows_from(
+                down.iter().cloned().map(Source::Host),
+                format!("the file server on {hosts} is down"),
             );
-            self.warn_about(Kind::FileServerDown, first.to_owned(), text);
         }
     }
+}
+
+/// Whether a file server's address is only that of a host that was removed.
+fn is_removed(state: &MetaState, address: &str) -> bool {
+    let Ok(address) = address.parse::<SocketAddr>() else { return false };
+    let mut rows =
+        state.register().hosts.values().filter(|it| it.addresses.contains(&address.ip()));
+    rows.clone().next().is_some() && rows.all(|row| row.is_removed())
+}
+
+fn is_full(status: &FileSystemStatus) -> bool {
+    let usage = status.usage.filter(|_| status.server.is_some());
+    let has_tier = status.tier.as_ref().is_some_and(|tier| tier.obstacle.is_none());
+    !has_tier && usage.is_some_and(|it| it.total_bytes.saturating_sub(it.used_bytes) < FULL_BYTES)
 }
 
 fn unserved(name: &VolumeName, status: &FileSystemStatus) -> Option<String> {

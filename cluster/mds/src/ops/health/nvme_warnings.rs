@@ -3,6 +3,7 @@
 use super::phrases::and_more;
 use crate::condition::Condition;
 use crate::condition::Kind;
+use crate::condition::causes::Source;
 use crate::ops::soft_state::portal_registry::{MissingPath, PortalRegistry};
 use spline_metadata::MetaState;
 use std::time::Instant;
@@ -41,7 +42,12 @@ impl Condition {
         ] {
             if let Some(first) = ids.first().and_then(|id| state.volume(*id)) {
                 let names = and_more(first.name.as_str(), ids.len() - 1);
-                self.warn_about(kind, first.name.to_string(), format!("{text}: {names}"));
+                let warning =
+                    self.warn_about(kind, first.name.to_string(), format!("{text}: {names}"));
+                if kind == Kind::NvmeOnePortal {
+                    let effect = format!("these NVMe exports have no portal to spare: {names}");
+                    warning.follows_from([Source::SomeHost], effect);
+                }
             }
         }
 

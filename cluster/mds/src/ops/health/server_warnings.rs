@@ -5,9 +5,11 @@
 //! leave it out.
 
 use super::copyset_survey::{Survey, Trouble};
+use super::copyset_warnings::salvage_hint;
 use super::phrases::{LINES_MAX, are, have, names, span};
 use super::{Scene, is_unspecified};
 use crate::condition::Kind;
+use crate::condition::causes::Source;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::Chunkserver;
 use spline_scheduler::topology::Unsound;
@@ -30,8 +32,8 @@ fn members<'a>(scene: &Scene<'a>, survey: &Survey) -> impl Iterator<Item = &'a C
 
 /// Warns about chunkservers whose replicas take no part.
 pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &Survey) {
-    let Scene { topology, now, .. } = *scene;
-    let mut warn = |kind, servers: &BTreeSet<_>, text: String| {
+    let topology = scene.topology;
+    let warn = |condition: &mut Condition, kind, servers: &BTreeSet<_>, text: String| {
         if !servers.is_empty() {
             condition.warn_about(kind, names(servers), text);
         }
@@ -40,23 +42,8 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
     let stopped = survey.with(Trouble::Stopped);
     let text =
         format!("replicas have failed on {}: see the log there, then restart it", names(&stopped));
-    warn(Kind::Stopped, &stopped, text);
-
-    let is_down = |id| {
-        !topology.is_up(id, now)
-            && scene.silent_for(id) >= scene.config.down_after
-            && scene.maintained_for(id).is_zero()
-    };
-    let down: Vec<_> = members(scene, survey).filter(|server| is_down(server.id)).collect();
-    if down.len() > LINES_MAX {
-        let down = down.iter().map(|server| server.id).collect();
-        let remedy =
-            "check their hosts and the network; there: journalctl -u 'spline-chunkserver@*'";
-        warn(Kind::Down, &down, format!("{} down: {remedy}", are(&down)));
-    } else {
-        down.iter()
-            .for_each(|server| warn(Kind::Down, &[server.id].into(), silence(scene, server)));
-    }
+    warn(condition, Kind::Stopped, &stopped, text);
+    warn_of_down(condition, scene, survey);
 
     let lost = members(scene, survey)
         .filter(|server| {
@@ -70,17 +57,47 @@ pub(super) fn warn_of_absent(condition: &mut Condition, scene: &Scene, survey: &
          restart it",
         have(&lost)
     );
-    warn(Kind::Address, &lost, text);
+    warn(condition, Kind::Address, &lost, text);
 
     let text = format!(
         "{} up, but the others can not reach it: set advertise in its configuration to an address \
          that they can reach, open the firewall between them, or check its MTU",
         are(&out_of_reach)
     );
-    warn(Kind::OutOfReach, &out_of_reach, text);
+    warn(condition, Kind::OutOfReach, &out_of_reach, text);
 }
 
-fn silence(scene: &Scene, server: &Chunkserver) -> String {
+fn warn_of_down(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let mut warn = |ids: BTreeSet<ChunkserverId>, problem: String, mut step: String| {
+        let warning = condition.warn_about(Kind::Down, names(&ids), format!("{problem}: {step}"));
+        if survey.needs(&Vec::from_iter(ids.iter().copied())) {
+            step += "; do not empty or replace a disk";
+            step.extend((!scene.state.is_recovering()).then(|| salvage_hint(survey)));
+        }
+        let sources = || ids.iter().copied().map(Source::Disk);
+        warning.explains(sources(), problem.clone(), step).follows_from(sources(), problem);
+    };
+
+    let is_down = |id| {
+        !scene.topology.is_up(id, scene.now)
+            && scene.silent_for(id) >= scene.config.down_after
+            && scene.maintained_for(id).is_zero()
+    };
+    let down = Vec::from_iter(members(scene, survey).filter(|server| is_down(server.id)));
+    if down.len() > LINES_MAX {
+        let ids = set_of(down.iter().map(|server| server.id));
+        let step = "check their hosts and the network; there: journalctl -u 'spline-chunkserver@*'";
+        warn(ids.clone(), format!("{} down", are(&ids)), step.to_owned());
+    } else {
+        for server in down {
+            let (problem, step) = silence(scene, server);
+            warn([server.id].into(), problem, step);
+        }
+    }
+}
+
+/// What is wrong with a chunkserver that is down, and the remedy.
+fn silence(scene: &Scene, server: &Chunkserver) -> (String, String) {
     let Chunkserver { id, zone, .. } = server;
     let host =
         scene.state.register().host_name(*id).or(server.address_host()).unwrap_or("no address");
@@ -92,10 +109,12 @@ fn silence(scene: &Scene, server: &Chunkserver) -> String {
     // The zone is often named after the host.
     let location = if host == zone.as_str() { host.to_owned() } else { format!("{host}, {zone}") };
 
-    format!(
-        "chunkserver {id} ({location}) is down, silent for {}: start it; there: journalctl -u {}",
-        span(scene.silent_for(*id)),
-        unit.unwrap_or("'spline-chunkserver@*'")
+    (
+        format!(
+            "chunkserver {id} ({location}) is down, silent for {}",
+            span(scene.silent_for(*id))
+        ),
+        format!("start it; there: journalctl -u {}", unit.unwrap_or("'spline-chunkserver@*'")),
     )
 }
 

@@ -6,7 +6,9 @@
 use super::Scene;
 use super::phrases::{LINES_MAX, names, span};
 use crate::condition::Kind;
+use crate::condition::causes::Source;
 use crate::condition::{Condition, Writes};
+use crate::ops::host_names::host_of_gateway;
 use crate::ops::soft_state::leases::Leases;
 use spline_metadata::MetaState;
 use spline_scheduler::topology::{Cause, Demotion, GatewayReport, RefusedVolume, VolumeWait};
@@ -28,21 +30,29 @@ pub(super) fn warn_of_waits(condition: &mut Condition, scene: &Scene) {
             .state
             .volume(wait.volume)
             .map_or_else(|| wait.volume.to_string(), |row| row.name.to_string());
-        let text = format!(
-            "volume {volume} on {} has waited {} {}",
-            host(from),
-            span(wait.time),
-            reason(scene, from, wait)
-        );
-        condition.warn(Writes::Wait, Kind::GuestWaits, text);
+        let effect = format!("volume {volume} on {} has waited {}", host(from), span(wait.time));
+        let text = format!("{effect} {}", reason(scene, from, wait));
+        let warning = condition.warn(Writes::Wait, Kind::GuestWaits, text);
+        warning.follows_from(missing_quorum(scene, wait), effect);
     }
-    if waits.len() > LINES_MAX {
-        condition.warn(
-            Writes::Wait,
-            Kind::GuestWaits,
-            format!("{} more volumes wait: see spline top", waits.len() - LINES_MAX),
-        );
+    if let Some(rest @ [_, ..]) = waits.get(LINES_MAX..) {
+        let effect = format!("{} more volumes wait", rest.len());
+        let text = format!("{effect}: see spline top");
+        let warning = condition.warn(Writes::Wait, Kind::GuestWaits, text);
+        let sources = Vec::from_iter(rest.iter().map(|(_, wait)| missing_quorum(scene, wait)));
+        if sources.iter().all(|of_one| !of_one.is_empty()) {
+            warning.follows_from(sources.concat(), effect);
+        }
     }
+}
+
+/// The members of the copyset for which a request waits that are down, if that costs the quorum.
+fn missing_quorum(scene: &Scene, wait: &VolumeWait) -> Vec<Source> {
+    let row = wait.copyset.and_then(|id| scene.state.copyset(id));
+    let members = row.map(|row| row.servers()).unwrap_or_default();
+    let down = members.iter().copied().filter(|id| !scene.topology.is_up(*id, scene.now));
+    let down = Vec::from_iter(down.map(Source::Disk));
+    if 2 * down.len() >= members.len() { down } else { Vec::new() }
 }
 
 /// Warns about the volumes that gateways do not open again for their guests.
@@ -175,7 +185,11 @@ impl Condition {
                  guests run on its host, check that it runs and reaches the cluster",
                 span(*time)
             );
-            self.warn(Writes::Unknown, Kind::SilentGateway, text);
+            let host = host_of_gateway(gateway);
+            self.warn(Writes::Unknown, Kind::SilentGateway, text).follows_from(
+                [Source::Host(host.to_owned())],
+                format!("the gateway on {host} is silent, with volume {first}{more} open"),
+            );
         }
     }
 }
@@ -190,15 +204,16 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
     demoted.sort_by_key(|(_, demotion)| (demotion.cause.name(), !demotion.is_present));
     for of_a_kind in demoted.chunk_by(|(_, a), (_, b)| a.cause.name() == b.cause.name()) {
         for (id, demotion) in of_a_kind.iter().take(LINES_MAX) {
-            condition.warn_about(
-                match demotion.cause {
-                    Cause::SlowDisk => Kind::SlowDisk,
-                    Cause::HangingDisk(_) => Kind::HangingDisk,
-                    Cause::BadNetwork => Kind::BadNetwork,
-                },
-                id.to_string(),
-                demotion_text(scene, *id, demotion),
-            );
+            let kind = match demotion.cause {
+                Cause::SlowDisk => Kind::SlowDisk,
+                Cause::HangingDisk(_) => Kind::HangingDisk,
+                Cause::BadNetwork => Kind::BadNetwork,
+            };
+            let text = demotion_text(scene, *id, demotion);
+            let warning = condition.warn_about(kind, id.to_string(), text.clone());
+            if kind == Kind::HangingDisk {
+                warning.explains([Source::Disk(*id)], text, String::new());
+            }
         }
     }
 

@@ -48,15 +48,7 @@ impl Tasks {
         store: Option<&str>,
         rule: Rule,
     ) -> Result<Option<ScheduleInfo>, Refusal> {
-        let rule = rule.with_known_zone().map_err(Refusal::invalid)?;
-        // The new one is made before an old one goes.
-        let limit = if store.is_some() { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
-        if rule.most_kept() > limit {
-            return Err(Refusal::invalid(format!(
-                "a volume can not have so many, keep fewer: kept={} limit={limit}",
-                rule.most_kept()
-            )));
-        }
+        let rule = checked(rule, store.is_some())?;
         self.may_change("a schedule").await?;
         let row = self.volume(name).await?;
         self.context.meta_log.peek(|state| state.permit(&row, Operation::Configure))?;
@@ -93,6 +85,12 @@ impl Tasks {
         if let Some(store) = store.filter(|store| !store.is_empty()) {
             let store = Some(self.store(store).await?.name);
             meant.retain(|schedule| schedule.row.store == store);
+        }
+        if meant.iter().any(|schedule| schedule.row.of_group) {
+            return Err(Refusal::precondition(format!(
+                "a group schedule covers this volume, and would set it again; change the volume's \
+                 labels, give it a rule of its own, or turn the group schedule off: name={name}"
+            )));
         }
         self.log(TaskCommand::Unschedule(meant.into_iter().map(|schedule| schedule.id).collect()))
             .await?;
@@ -216,6 +214,20 @@ impl Tasks {
             deleted.clone().map_err(|refusal| format!("old backups are not deleted: {refusal}"));
         self.log(TaskCommand::Pruned(id, told)).await.and(deleted).map(drop)
     }
+}
+
+/// Refuses a rule with an unknown time zone, or one that keeps more than a volume can have.
+pub(super) fn checked(rule: Rule, makes_backups: bool) -> Result<Rule, Refusal> {
+    let rule = rule.with_known_zone().map_err(Refusal::invalid)?;
+    // The new one is made before an old one goes.
+    let limit = if makes_backups { VOLUME_BACKUPS_MAX } else { VOLUME_SNAPSHOTS_MAX } - 1;
+    if rule.most_kept() > limit {
+        return Err(Refusal::invalid(format!(
+            "a volume can not have so many, keep fewer: kept={} limit={limit}",
+            rule.most_kept()
+        )));
+    }
+    Ok(rule)
 }
 
 /// A clock that was set back shows a time again, and a cut would take the old snapshot for its own.

@@ -70,6 +70,9 @@ impl Tasks {
             self.finish(attempt, progress, Ending::Silent).await?;
         }
         self.keep_up().await?;
+        if let Err(refusal) = self.follow_groups_in_time(now).await {
+            tracing::warn!(%refusal, "could not give volumes the schedules of their groups");
+        }
         if let Err(refusal) = self.give_way().await {
             tracing::warn!(%refusal, "could not make a task give way to guests");
         }

@@ -1,17 +1,21 @@
 //! The answer to `Status`.
 
 use super::raw;
+use crate::condition::causes;
 use crate::ops::chunkservers::status::{RemainingCopy, ServerStatus, Status};
 use crate::ops::health::copyset_survey::Health;
 use crate::service::millis;
 use spline_metadata::pools::PoolTable;
 use spline_rpc::mds as pb;
-use spline_scheduler::topology::Cause;
+use spline_scheduler::topology::{Cause, ServerState};
 use spline_types::{ChunkserverId, Level};
 
 pub(super) fn reply(status: Status) -> pb::StatusReply {
+    let writes_text = status.condition.writes_text().to_owned();
     let warnings = status.condition.warnings.into_iter();
     pb::StatusReply {
+        writes_text,
+        causes: status.causes.into_iter().map(cause).collect(),
         cluster_id: status.cluster,
         chunkservers: status.servers.into_iter().map(|it| chunkserver(it, &status.pools)).collect(),
         copysets: status.copysets.iter().map(|it| copyset(it, &status.pools)).collect(),
@@ -23,6 +27,18 @@ pub(super) fn reply(status: Status) -> pb::StatusReply {
         level: status.level.get(),
         newest_level: Level::newest().get(),
         rebuild: status.rebuild.map(left),
+    }
+}
+
+fn cause(cause: causes::Cause) -> pb::Cause {
+    pb::Cause {
+        id: cause.id,
+        kind: cause.kind.name().to_owned(),
+        severity: cause.severity.name().to_owned(),
+        text: cause.text,
+        effects: cause.effects.into_iter().map(super::warning).collect(),
+        next_step: cause.next_step,
+        muted_ms: millis(cause.muted_for),
     }
 }
 
@@ -38,8 +54,14 @@ fn chunkserver(server: ServerStatus, pools: &PoolTable) -> pb::ChunkserverStatus
         drain,
         maintained_for,
         has_closed_volumes,
+        disk,
     } = server;
+    let smart = if disk.smart_warning.is_empty() { "ok" } else { "failing" };
     pb::ChunkserverStatus {
+        failed: state == ServerState::Down && !disk.failure.is_empty(),
+        device: disk.device,
+        smart: if disk.has_smart { smart.to_owned() } else { String::new() },
+        wear_percent: disk.wear_percent,
         id: row.id.get(),
         banned: row.banned,
         pool: Some(pools.of(&row).map(|pool| pool.name.to_string()).unwrap_or_default()),

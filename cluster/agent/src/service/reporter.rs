@@ -1,0 +1,130 @@
+//! Tells the metadata leader what only this host sees, every few seconds.
+
+use super::webhook_caller::WebhookCaller;
+use crate::config::Config;
+use crate::disks::{Disk, DiskWatch};
+use crate::metrics::Metrics;
+use crate::services::units::{self, Unit};
+use crate::services::{Service, State};
+use crate::targets::{self, Discovery, Target};
+use spline_rpc::mds as pb;
+use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
+use spline_trust::Role;
+use spline_types::lock::Mutex;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+const EVERY: Duration = Duration::from_secs(3);
+/// It copies the metadata each day.
+const BACKUP_UNIT: &str = "spline-mds-backup.service";
+/// The metadata leader notices by itself when the others are away.
+const WATCHED: [Service; 3] = [Service::Gateway, Service::Worker, Service::Api];
+
+pub(super) const LOOK: Call = Call { cluster: None, repeat: Repeat::Harmless };
+
+pub(super) struct Reporter {
+    address: IpAddr,
+    leader: Arc<Leader>,
+    disks: DiskWatch,
+    webhooks: WebhookCaller,
+    discovery: Arc<Mutex<Discovery>>,
+    metrics: Metrics,
+}
+
+impl Reporter {
+    pub(super) fn new(
+        config: &Config,
+        address: IpAddr,
+        leader: &Arc<Leader>,
+        discovery: &Arc<Mutex<Discovery>>,
+        metrics: Metrics,
+    ) -> Self {
+        Self {
+            address,
+            leader: Arc::clone(leader),
+            disks: DiskWatch::default(),
+            webhooks: WebhookCaller::new(config.notify_after, metrics.clone()),
+            discovery: Arc::clone(discovery),
+            metrics,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            let outcome = self.round().await;
+            if let Err(error) = &outcome {
+                // The host's other processes warn if the metadata servers are away.
+                tracing::debug!(%error, "could not report to the metadata leader");
+            }
+            self.webhooks.note_leader(!matches!(outcome, Err(Failure::Unreachable { .. })));
+            self.webhooks.deliver();
+            tokio::time::sleep(EVERY).await;
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), Failure> {
+        let mut report = self.look().await;
+        if spline_trust::current().host().is_some_and(|host| !host.has(Role::Mds)) {
+            return self.leader.ask(LOOK, pb::agents::Report, report).await.map(drop);
+        }
+
+        self.webhooks.prepare(&self.leader, &mut report).await?;
+        let orders = self.leader.ask(LOOK, pb::agents::Report, report).await?.message;
+        self.webhooks.obey(&self.leader, orders).await?;
+
+        let listed = self.leader.ask(LOOK, pb::agents::ListTargets, pb::ListTargetsRequest {});
+        let plain = |host: pb::HostTargets| {
+            let targets = host.targets.into_iter();
+            let targets = targets.map(|pb::MetricsTarget { job, address }| Target { job, address });
+            (host.host, host.reported.then(|| targets.collect()))
+        };
+        let hosts = listed.await?.message.hosts.into_iter().map(plain).collect();
+        self.discovery.lock().update(hosts);
+        Ok(())
+    }
+
+    async fn look(&mut self) -> pb::AgentReport {
+        let units = units::all().await.unwrap_or_else(|error| {
+            tracing::debug!(error = format!("{error:#}"), "could not ask systemd");
+            Vec::new()
+        });
+
+        let disks = self.disks.look(&units);
+        self.metrics.forget_disks();
+        for Disk { name, smart, .. } in &disks {
+            if let Some(smart) = smart {
+                self.metrics.set_disk(name, smart.warning.is_some(), smart.wear_percent);
+            }
+        }
+
+        let has_failed =
+            |it: &&Unit| WATCHED.contains(&it.service) && it.state == Some(State::Failed);
+        let mut failed_units =
+            Vec::from_iter(units.iter().filter(has_failed).map(|it| it.name.clone()));
+        failed_units.extend(units::has_failed(BACKUP_UNIT).await.then(|| BACKUP_UNIT.into()));
+
+        // A service that somebody has stopped stays a target, so that Prometheus alerts.
+        let expected =
+            Vec::from_iter(units.into_iter().filter(|it| it.is_enabled || it.state.is_some()));
+        let message = |Target { job, address }| pb::MetricsTarget { job, address };
+        pb::AgentReport {
+            disks: disks.into_iter().map(disk_report).collect(),
+            targets: targets::of_units(&expected, self.address).into_iter().map(message).collect(),
+            failed_units,
+            ..Default::default()
+        }
+    }
+}
+
+fn disk_report(Disk { address, name, device, failure, smart }: Disk) -> pb::DiskReport {
+    pb::DiskReport {
+        address: address.to_string(),
+        name,
+        device,
+        failure: failure.unwrap_or_default(),
+        has_smart: smart.is_some(),
+        wear_percent: smart.as_ref().and_then(|smart| smart.wear_percent),
+        smart_warning: smart.and_then(|smart| smart.warning).unwrap_or_default(),
+    }
+}

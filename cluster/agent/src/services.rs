@@ -1,0 +1,219 @@
+//! The services of this host: which of them run a replaced program, and their restart.
+//!
+//! Called by the agent, and by `spline upgrade --this-host`. Only systemd and the processes of a
+//! mount start programs, so a host runs nothing but what is installed there. Must not know when the
+//! cluster can spare a service.
+
+mod mounts;
+pub(crate) mod units;
+
+use crate::program::{self, LOOK_LIMIT};
+use anyhow::{Context, ensure};
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+use units::Unit;
+
+/// As long as systemd lets a chunkserver stop, and read its log.
+const RESTART_LIMIT: Duration = Duration::from_secs(640);
+
+/// A kind of process. An upgrade goes through them in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[allow(missing_docs)]
+pub enum Service {
+    Mds,
+    Chunkservers,
+    Gateway,
+    Nvme,
+    Worker,
+    FileServer,
+    Mounts,
+    Api,
+    Agent,
+}
+
+impl Service {
+    /// In the order of an upgrade.
+    pub const ALL: [Self; 9] = [
+        Self::Mds,
+        Self::Chunkservers,
+        Self::Gateway,
+        Self::Nvme,
+        Self::Worker,
+        Self::FileServer,
+        Self::Mounts,
+        Self::Api,
+        Self::Agent,
+    ];
+
+    /// Its name in calls.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Mds => "mds",
+            Self::Chunkservers => "chunkservers",
+            Self::Gateway => "gateway",
+            Self::Nvme => "nvme",
+            Self::Worker => "worker",
+            Self::FileServer => "fileserver",
+            Self::Mounts => "mounts",
+            Self::Api => "api",
+            Self::Agent => "agent",
+        }
+    }
+
+    /// The service of a name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|service| service.name() == name)
+    }
+
+    /// Its program, which is also its job for Prometheus.
+    pub(crate) fn program(self) -> String {
+        match self {
+            Self::Chunkservers => "spline-chunkserver".into(),
+            Self::Mounts => "spline-mount".into(),
+            other => format!("spline-{other}"),
+        }
+    }
+}
+
+impl fmt::Display for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// What an upgrade has to do with a service. Of several processes, the last state counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum State {
+    /// It runs the installed program.
+    Current,
+    /// It runs a program that has been replaced.
+    Outdated,
+    /// It should run, and does not.
+    Failed,
+}
+
+impl State {
+    /// Its name in calls.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Current => "current",
+            Self::Outdated => "outdated",
+            Self::Failed => "failed",
+        }
+    }
+
+    /// The state of a name.
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Current, Self::Outdated, Self::Failed].into_iter().find(|it| it.name() == name)
+    }
+}
+
+/// The programs that were installed beside this one.
+pub struct Installation {
+    bin_dir: PathBuf,
+}
+
+impl Installation {
+    /// # Errors
+    /// Without `/proc`.
+    pub fn of_this_program() -> anyhow::Result<Self> {
+        let own = std::env::current_exe().context("can not find this program")?;
+        Ok(Self { bin_dir: own.parent().context("this program has no directory")?.into() })
+    }
+
+    /// Version and commit.
+    ///
+    /// # Errors
+    /// If the programs do not run.
+    pub async fn build(&self) -> anyhow::Result<String> {
+        let said = program::run(&[&self.path(Service::Agent), "--version"], LOOK_LIMIT).await;
+        let said = said.context("the installed build does not work")?;
+        Ok(said.trim_start_matches("spline-agent ").to_owned())
+    }
+
+    /// The services that run here, or should.
+    ///
+    /// # Errors
+    /// If systemd does not answer.
+    pub async fn services(&self) -> anyhow::Result<Vec<(Service, State)>> {
+        let units = units::all().await?;
+        let state = |service| match service {
+            Service::Mounts => mounts::state(&self.path(service)),
+            _ => units.iter().filter(|it| it.service == service).filter_map(|it| it.state).max(),
+        };
+        Ok(Service::ALL.into_iter().filter_map(|it| Some((it, state(it)?))).collect())
+    }
+
+    /// Tries the installed program of a service with its configs.
+    ///
+    /// # Errors
+    /// What the program says.
+    pub async fn check(&self, service: Service) -> anyhow::Result<()> {
+        const BROKEN: &str = "the installed build does not work, so the service was not touched";
+        let path = self.path(service);
+        program::run(&[&path, "--version"], LOOK_LIMIT).await.context(BROKEN)?;
+
+        for unit in units::all().await?.iter().filter(|it| it.service == service) {
+            if unit.state.is_some() {
+                let line = [&path, "--config", &unit.config.to_string_lossy(), "--print-config"];
+                program::run(&line, LOOK_LIMIT).await.context(BROKEN)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts those processes of a service that have failed, or else those that are outdated.
+    ///
+    /// # Errors
+    /// If they have not come back, with the end of their log.
+    pub async fn restart(&self, service: Service) -> anyhow::Result<()> {
+        if service == Service::Mounts {
+            return mounts::restart(&self.path(service)).await;
+        }
+
+        let mut due = units::all().await?;
+        due.retain(|unit| unit.service == service);
+        let worst = due.iter().filter_map(|unit| unit.state).max();
+        due.retain(|unit| unit.state == worst && worst > Some(State::Current));
+        if due.is_empty() {
+            return Ok(());
+        }
+
+        let verb: &[&str] = match (service, worst) {
+            (Service::Gateway, Some(State::Outdated)) => &["reload"],
+            // This process must answer before it ends.
+            (Service::Agent, _) => &["restart", "--no-block"],
+            _ => &["restart"],
+        };
+        let names = Vec::from_iter(due.iter().map(|unit| &*unit.name));
+        let line = [&["systemctl"], verb, &["--"], &names].concat();
+        let ordered = program::run(&line, RESTART_LIMIT).await;
+        if service == Service::Agent {
+            return ordered.map(drop);
+        }
+
+        let is_behind = |it: &&Unit| names.contains(&&*it.name) && it.state != Some(State::Current);
+        if let Some(unit) = units::all().await?.iter().find(is_behind) {
+            let log = program::last_log_lines(&unit.name).await;
+            anyhow::bail!(
+                "{} does not run the installed build; its log ends with:\n{log}",
+                unit.name
+            );
+        }
+        ensure!(ordered.is_ok(), "{} has failed at first; see its log", names.join(" "));
+        Ok(())
+    }
+
+    fn path(&self, service: Service) -> String {
+        self.bin_dir.join(service.program()).to_string_lossy().into_owned()
+    }
+}
+
+/// What the kernel appends to the path of a process's program once the file is replaced.
+const REPLACED: &str = " (deleted)";
+
+/// The link to the program of a process, as the kernel words it.
+fn program_of(pid: u32) -> Option<String> {
+    Some(std::fs::read_link(format!("/proc/{pid}/exe")).ok()?.to_string_lossy().into_owned())
+}

@@ -1,0 +1,175 @@
+//! Group schedules, which are for all volumes with a prefix or with labels.
+//!
+//! A group schedule never runs. The leader gives each of its volumes an ordinary schedule, and
+//! takes that away when the volume no longer matches. A volume's own schedule wins.
+
+use super::{ROWS_MAX, Row, ids_where, require_room};
+use crate::MetaState;
+use crate::access::Operation;
+use crate::command::operations::{Coverage, OperationsCommand};
+use crate::record::Volume;
+use crate::record::operations::{GroupSchedule, ScheduleGroup};
+use crate::record::tasks::{RowId, Schedule};
+use crate::refusal::Refusal;
+use crate::schedule_rule::Rule;
+use spline_types::ordered::map_of;
+use spline_types::{LabelSelector, VolumeId};
+use std::collections::BTreeMap;
+
+/// Most group schedules. The leader compares each with all volumes.
+const GROUPS_MAX: usize = 64;
+/// Most schedules that one command changes.
+const CHANGES_MAX: usize = 512;
+
+/// A volume and a store; without a store for snapshots.
+type Slot<'a> = (VolumeId, Option<&'a str>);
+
+/// How many volumes a group schedule matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupCount {
+    /// All of them.
+    pub volumes: u32,
+    /// Those that have no such schedule.
+    pub uncovered: u32,
+}
+
+impl ScheduleGroup {
+    /// Its volumes, without the old and unfinished copies of moves and loads.
+    fn volumes<'a>(&'a self, state: &'a MetaState) -> impl Iterator<Item = &'a Volume> {
+        let selectors = self.selectors.iter().map(|text| text.parse::<LabelSelector>().ok());
+        let selectors: Option<Vec<_>> = selectors.collect();
+        state.volumes().filter(move |volume| {
+            let has_labels = |all: &Vec<LabelSelector>| {
+                all.iter().all(|it| it.matches(&volume.attributes.labels))
+            };
+            volume.name.as_str().starts_with(&self.prefix)
+                && selectors.as_ref().is_some_and(has_labels)
+                && !volume.lineage.provisional
+                && state.permit(volume, Operation::Configure).is_ok()
+        })
+    }
+}
+
+impl MetaState {
+    /// Counts the volumes of a group.
+    pub fn count_group(&self, group: &ScheduleGroup) -> GroupCount {
+        let (schedules, mut count) = (self.schedules_by_slot(), GroupCount::default());
+        for volume in group.volumes(self) {
+            count.volumes += 1;
+            count.uncovered +=
+                u32::from(!schedules.contains_key(&(volume.id, group.store.as_deref())));
+        }
+        count
+    }
+
+    /// The next command that makes the schedules fit the group schedules, if they do not.
+    pub fn group_schedule_step(&self, now_ms: u64) -> Option<OperationsCommand> {
+        let groups = &self.operations.group_schedules;
+        if groups.is_empty() && !self.task_table.schedules.values().any(|it| it.of_group) {
+            return None;
+        }
+
+        let mut wanted = BTreeMap::<Slot, (&Volume, &GroupSchedule)>::new();
+        for schedule in groups {
+            for volume in schedule.group.volumes(self) {
+                let slot = (volume.id, schedule.group.store.as_deref());
+                wanted.entry(slot).or_insert((volume, schedule));
+            }
+        }
+
+        let present = self.schedules_by_slot();
+        // A schedule of a volume in the trash rests.
+        let surplus = present.iter().filter(|(slot, (_, row))| {
+            row.of_group && self.volume(row.volume).is_some() && !wanted.contains_key(*slot)
+        });
+        let surplus = surplus.map(|(_, (_, row))| (row.volume, row.store.clone()));
+        let surplus = Vec::from_iter(surplus.take(CHANGES_MAX));
+        if !surplus.is_empty() {
+            return Some(OperationsCommand::Uncover(surplus));
+        }
+
+        let mut room = ROWS_MAX.saturating_sub(present.len());
+        let due = wanted.iter().filter(|(slot, (volume, schedule))| match present.get(*slot) {
+            _ if !self.may_follow(volume, schedule) => false,
+            Some((id, row)) => {
+                row.of_group && (row.rule != schedule.rule || self.is_stale_schedule(*id))
+            }
+            None if room == 0 || self.permit(volume, Operation::Snapshot).is_err() => false,
+            None => {
+                room -= 1;
+                true
+            }
+        });
+        let due = Vec::from_iter(due.take(CHANGES_MAX).map(|(_, (volume, schedule))| Coverage {
+            volume: volume.id,
+            store: schedule.group.store.clone(),
+            rule: schedule.rule.clone(),
+            next_ms: schedule.rule.next_after(now_ms),
+        }));
+        (!due.is_empty()).then_some(OperationsCommand::Cover(due))
+    }
+
+    /// A new schedule deletes what its rule does not keep. So a rule from restored metadata, which
+    /// may have been changed since, is only for volumes that were made after the restore.
+    fn may_follow(&self, volume: &Volume, schedule: &GroupSchedule) -> bool {
+        let is_newer = self.restored().is_some_and(|it| volume.id.number() > it.last_volume);
+        schedule.history == self.history() || (is_newer && !self.is_missing_in_backup(volume.id))
+    }
+
+    fn schedules_by_slot(&self) -> BTreeMap<Slot<'_>, (RowId, &Schedule)> {
+        let rows = self.task_table.schedules.iter();
+        map_of(rows.map(|(id, row)| ((row.volume, row.store.as_deref()), (*id, row))))
+    }
+
+    pub(crate) fn schedule_group(
+        &mut self,
+        group: ScheduleGroup,
+        rule: Rule,
+    ) -> Result<(), Refusal> {
+        group.store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
+        let schedule = GroupSchedule { group, rule, history: self.history() };
+
+        let all = &mut self.operations.group_schedules;
+        match all.iter_mut().find(|old| old.group == schedule.group) {
+            Some(old) => *old = schedule,
+            None => {
+                require_room(all.len(), GROUPS_MAX, "group schedules, turn some off")?;
+                all.push(schedule);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn cover(&mut self, all: Vec<Coverage>) {
+        let present = self.schedules_by_slot();
+        let old_rows = all.iter().map(|it| present.get(&(it.volume, it.store.as_deref())));
+        let old_rows = Vec::from_iter(old_rows.map(|it| it.map(|(id, row)| (*id, row.of_group))));
+
+        for (Coverage { volume, store, rule, next_ms }, old) in all.into_iter().zip(old_rows) {
+            let lacks_store = store.as_ref().is_some_and(|it| self.task_table.store(it).is_err());
+            match old {
+                _ if lacks_store || self.volume(volume).is_none() => {}
+                Some((_, false)) => {}
+                Some((id, true)) if !self.is_stale_schedule(id) => {
+                    let change = |row: &mut Schedule| (row.rule, row.next_ms) = (rule, next_ms);
+                    self.task_table.change_schedule(id, change);
+                }
+                _ => {
+                    // Only a new row is not stale.
+                    old.inspect(|(id, _)| self.task_table.remove(*id));
+                    let row = Schedule::new(volume, store, rule, next_ms);
+                    self.add_task_row(Row::Schedule(Schedule { of_group: true, ..row }));
+                }
+            }
+        }
+    }
+
+    pub(crate) fn uncover(&mut self, all: &[(VolumeId, Option<String>)]) {
+        let is_named = |row: &Schedule| {
+            row.of_group && all.iter().any(|it| it.0 == row.volume && it.1 == row.store)
+        };
+        for id in ids_where(&self.task_table.schedules, is_named) {
+            self.task_table.remove(id);
+        }
+    }
+}
