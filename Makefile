@@ -106,13 +106,14 @@ PREFIX ?= /usr
 DEBUG_DIR = /usr/lib/debug$(PREFIX)/bin
 # The binaries to install.
 BIN_DIR ?= $(TARGET)/release
-BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api spline-nvme spline-fileserver spline-mount
+BINARIES = spline spline-mds spline-chunkserver spline-gateway spline-nebd spline-worker spline-nbds spline-api spline-nvme spline-fileserver spline-mount spline-agent
 UNITS = spline-gateway.socket spline-gateway.service spline-nebd@.service spline-nbd@.service spline-nbdtab.service spline-nbd-shutdown.service \
 	spline-export@.service spline-chunkserver@.service spline-mds.service spline-worker.service spline-nbds.socket spline-nbds@.service \
-	spline-api.service spline-nvme.service spline-fileserver.service spline.target
+	spline-api.service spline-nvme.service spline-fileserver.service spline-agent.service spline-mds-backup.service spline-mds-backup.timer \
+	spline.target
 # Relative to /etc/spline. An installation never overwrites them, and `make uninstall` keeps them. So it is with worker.toml,
 # which only root may read.
-CONFIGS = gateway.toml mds.toml api.toml nvme.toml fileserver.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
+CONFIGS = gateway.toml mds.toml agent.toml api.toml nvme.toml fileserver.toml chunkserver/disk0.toml.example nebd/guest0.toml.example
 # Where `make deb` puts the package.
 DEB_DIR ?= $(TARGET)/debian
 # The archive that `make image` writes.
@@ -129,7 +130,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools release-programs guest-images \
-	nightly nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint \
+	nightly nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint oidc-provider \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
 # With spline-features and --examples, the tests need no second build: see tests/features/Cargo.toml.
@@ -233,7 +234,7 @@ optimised-programs: BINARIES += spline-csi
 optimised-programs: build
 
 nightly-tools: TOOLS += $(NODE_TOOLS) tshark:tshark /usr/include/sys/acl.h:libacl1-dev
-nightly-tools: guest-images prometheus nginx samba kubernetes-tools seaweedfs schemathesis
+nightly-tools: guest-images prometheus nginx samba kubernetes-tools seaweedfs schemathesis oidc-provider
 	qemu/guest-nfs
 	qemu/guest-image libvirt
 	SPLINE_GUEST_SUITE=trixie qemu/guest-image tools
@@ -473,6 +474,12 @@ root:
 nextest: toolchain
 	@command -v cargo-nextest >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
 		$(CARGO) install --locked --debug --no-default-features --root "$(TOOLS_DIR)" cargo-nextest --version 0.9.143
+
+# The provider of OpenID Connect at which the nightly run logs in to the console.
+export SPLINE_OIDC_DIR = $(TOOLS_DIR)/oidc
+oidc-provider: tools
+	@test -d "$(SPLINE_OIDC_DIR)/node_modules/oidc-provider" || npm install --prefix "$(SPLINE_OIDC_DIR)" --ignore-scripts --no-audit \
+		--no-fund oidc-provider@9.16.1
 
 # Lints the console. Only this needs Node; a build does not.
 eslint: tools

@@ -3,6 +3,9 @@
 //! Called by `main`. Must not know how commands are executed.
 
 mod aliases;
+mod overview;
+#[cfg(test)]
+mod suggestion_tests;
 
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::dev::DevFlags;
@@ -21,10 +24,11 @@ use clap::{Parser, Subcommand};
     name = "spline",
     version,
     mut_subcommands = aliases::accept,
+    override_help = overview::TEXT,
     after_help = "Example:\n  \
                   spline dev                          try a whole cluster in one process\n  \
                   spline volume create disk0 10G\n  \
-                  spline nbd export disk0 --socket /tmp/disk0.sock\n\n\
+                  spline export start disk0\n\n\
                   Exit status: 0 success, 1 failure, 2 wrong usage.\n\
                   An empty environment variable counts as not set. With --json, errors are \
                   printed as JSON too, on standard error.\n\n\
@@ -48,8 +52,8 @@ pub(crate) enum Command {
     /// Create, list, resize, limit, label, rename, delete, save and load volumes
     #[command(subcommand, after_help = "Example:\n  spline volume create disk0 10G")]
     Volume(VolumeCommand),
-    /// Create, mount and check file systems that many hosts share. The commands of volumes resize,
-    /// snapshot, back up and delete them
+    /// Create, mount, resize, check and delete file systems that many hosts share. The commands
+    /// snapshot and backup take them like volumes
     #[command(subcommand, after_help = help_with_example("spline fs create shared 100G"))]
     Fs(crate::commands::fs::FsCommand),
     /// List, restore and purge deleted volumes
@@ -75,20 +79,22 @@ pub(crate) enum Command {
     /// List, wait for and cancel what the workers do
     #[command(subcommand, after_help = help_with_example("spline task ls"))]
     Task(crate::commands::task::TaskCommand),
-    /// Serve volumes to NBD clients
-    #[command(
-        subcommand,
-        after_help = "Example:\n  spline nbd export disk0 --socket /tmp/disk0.sock"
-    )]
+    /// Make volumes block devices of this host, and let NBD clients in over TLS. For other NBD
+    /// clients see spline export
+    #[command(subcommand, after_help = "Example:\n  spline nbd map disk0")]
     Nbd(NbdCommand),
     /// Serve volumes over NVMe/TCP, to hosts that have nothing of Spline installed
     #[command(subcommand, after_help = help_with_example("spline nvme export disk0"))]
     Nvme(crate::commands::nvme::NvmeCommand),
     /// Serve volumes to virtual machines, as vhost-user-blk disks
-    #[command(subcommand, after_help = "Example:\n  spline vhost export disk0 --queues 4")]
+    #[command(
+        subcommand,
+        hide = true,
+        after_help = "Example:\n  spline export start disk0 --vhost"
+    )]
     Vhost(VhostCommand),
-    /// Start, stop and take over the exports of guests; for programs that run and migrate them
-    #[command(subcommand, after_help = help_with_example("spline export start disk0 --migrate"))]
+    /// Serve volumes to virtual machines and NBD clients
+    #[command(subcommand, after_help = help_with_example("spline export start disk0 --vhost"))]
     Export(crate::commands::export::ExportCommand),
     /// What libvirt runs to give its domains their disks
     #[command(
@@ -97,11 +103,11 @@ pub(crate) enum Command {
                       install -D /usr/share/spline/libvirt/hook /etc/libvirt/hooks/qemu.d/spline"
     )]
     Libvirt(crate::commands::libvirt::LibvirtCommand),
-    /// Show the state of the cluster; drain, remove, maintain or scrub disks; finish an upgrade
+    /// Change settings; drain, remove or scrub disks; recover from lost hosts; raise the level
     #[command(subcommand, after_help = "Example:\n  spline cluster status")]
     Cluster(ClusterCommand),
     /// Short for `cluster status`
-    #[command(after_help = "Example:\n  spline status --wait 1min")]
+    #[command(alias = "health", after_help = "Example:\n  spline status --wait 1min")]
     Status {
         /// Wait until every copyset is healthy, at most for this time
         #[arg(long, value_name = "DURATION", value_parser = crate::flags::value::seconds)]
@@ -110,6 +116,22 @@ pub(crate) enum Command {
         #[arg(long)]
         copysets: bool,
     },
+    /// List the warnings of the status, and mute them for a time
+    #[command(subcommand, after_help = help_with_example("spline warning mute host_down:host3"))]
+    Warning(crate::commands::warning::WarningCommand),
+    /// Have warnings sent to Slack, Mattermost or ntfy
+    #[command(subcommand, after_help = help_with_example("spline webhook add chat URL"))]
+    Webhook(crate::commands::webhook::WebhookCommand),
+    /// Let people log in to the console by OpenID Connect
+    #[command(subcommand, after_help = help_with_example("spline sso show"))]
+    Sso(crate::commands::sso::SsoCommand),
+    /// Restart the services of all hosts with the installed build, one after the other, while
+    /// guests run. Stops at the first trouble, and may be repeated. Needs root
+    #[command(after_help = "Examples, after the package is installed on all hosts:\n  \
+                            spline upgrade --dry-run\n  \
+                            spline upgrade\n\n\
+                            The cluster keeps its level until spline cluster upgrade.")]
+    Upgrade(crate::commands::upgrade::UpgradeFlags),
     /// Show for each pool how much space it has, and what takes it
     #[command(after_help = "Example:\n  spline df\n\n\
                             Columns:\n  \
@@ -165,7 +187,7 @@ pub(crate) enum Command {
                             1  a problem, or the command failed\n  \
                             2  wrong usage")]
     Doctor(crate::commands::doctor::Doctor),
-    /// Let hosts join the cluster, list and remove them, renew their keys
+    /// Let hosts join the cluster, list, maintain, drain and remove them, renew their keys
     #[command(subcommand, after_help = "Example:\n  spline host add host2 host3")]
     Host(crate::commands::host::HostCommand),
     /// Make this host a part of a cluster, with a token from `spline host add`. Needs root

@@ -29,13 +29,17 @@ pub(crate) mod quota;
 pub(crate) mod schedule;
 pub(crate) mod site;
 pub(crate) mod snapshot;
+pub(crate) mod sso;
 pub(crate) mod task;
 pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod trash;
+pub(crate) mod upgrade;
 pub(crate) mod vhost;
 pub(crate) mod volume;
+pub(crate) mod warning;
+pub(crate) mod webhook;
 
 use futures_util::future::LocalBoxFuture;
 

@@ -1,10 +1,10 @@
 //! Writes configs and units for services, which may read them at any time.
 
 use serde::de::DeserializeOwned;
-use spline_atomic_file::{Mode, Options, replace_durably};
+use spline_atomic_file::{Mode, Options, Owner, replace_durably};
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Gives a file this text, durably and at once. Everybody can read it, whatever the caller's umask
@@ -16,6 +16,15 @@ pub(crate) fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 /// As [`replace`], for a file that several processes may write at once.
 pub(crate) fn replace_shared(path: &Path, text: &str) -> std::io::Result<()> {
     replace_with(path, &path.with_extension(std::process::id().to_string()), text)
+}
+
+/// As [`replace`], but a file that exists keeps its owner and its mode.
+pub(crate) fn edit(path: &Path, text: &str) -> std::io::Result<()> {
+    let Ok(path) = path.canonicalize() else { return replace(path, text) };
+    let (found, new) = (path.metadata()?, path.with_added_extension("new"));
+    let owner = Some(Owner { uid: found.uid(), gid: found.gid() });
+    let options = Options { mode: Mode::Exact(found.mode() & 0o777), owner, temporary: Some(&new) };
+    replace_durably(&path, text.as_bytes(), options)
 }
 
 fn replace_with(path: &Path, new: &Path, text: &str) -> std::io::Result<()> {

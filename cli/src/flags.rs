@@ -90,7 +90,7 @@ pub(crate) struct Export {
     #[arg(long, value_name = "USER")]
     pub(crate) user: Option<String>,
     /// Serve the metrics page of the export's process at this address; port 0 selects a free port,
-    /// which nbd ls and vhost ls show
+    /// which export ls shows
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics_listen: Option<SocketAddr>,
     #[command(flatten)]

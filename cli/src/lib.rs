@@ -75,7 +75,7 @@ pub fn main(build: Build) -> ExitCode {
 /// Whether a command has the statuses of [`ui::exit_status`].
 fn tells_why(command: &args::Command) -> bool {
     use args::Command::{
-        Authority, Cluster, Dev, Disk, Doctor, Host, Init, Join, Mds, Status, Top, Volume,
+        Authority, Cluster, Dev, Disk, Doctor, Host, Init, Join, Mds, Status, Top, Upgrade, Volume,
     };
     use commands::volume::VolumeCommand::{Move, Transfer};
     matches!(command, Volume(Transfer(_) | Move(_)))
@@ -91,6 +91,7 @@ fn tells_why(command: &args::Command) -> bool {
                 | Doctor(_)
                 | Authority(_)
                 | Top(_)
+                | Upgrade(_)
                 | Dev(_)
                 | Status { .. }
         )
@@ -135,6 +136,10 @@ fn run(cli: args::Cli, build: Build, output: Output) -> anyhow::Result<()> {
         args::Command::Quota(command) => block_on(commands::quota::run(command, &caller()?)),
         args::Command::Token(command) => block_on(commands::token::run(command, &caller()?)),
         args::Command::Console(args) => block_on(commands::console::run(args, &caller()?)),
+        args::Command::Warning(command) => block_on(commands::warning::run(command, &caller()?)),
+        args::Command::Webhook(command) => block_on(commands::webhook::run(command, &caller()?)),
+        args::Command::Sso(command) => block_on(commands::sso::run(command, &caller()?)),
+        args::Command::Upgrade(args) => block_on(commands::upgrade::run(args, &caller()?)),
         args::Command::Df => block_on(commands::df::run(&caller()?)),
         args::Command::Snapshot(command) => block_on(commands::snapshot::run(command, &caller()?)),
         args::Command::Clones(command) => block_on(commands::clone::run(command, &caller()?)),
@@ -183,8 +188,8 @@ fn exported(command: &args::Command) -> Option<&str> {
         {
             Some(&export.volume)
         }
-        Export(commands::export::ExportCommand::Start(start)) if !start.migrate => {
-            Some(&start.volume)
+        Export(commands::export::ExportCommand::Start(start)) if !start.export.migrate => {
+            Some(&start.export.volume)
         }
         _ => None,
     }

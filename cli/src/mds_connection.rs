@@ -12,6 +12,7 @@ use spline_admin::Result;
 use spline_admin::volumes::Volume;
 use spline_rpc::cluster_id::ClusterId;
 use spline_trust::{ApiToken, TrustError};
+use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -39,13 +40,15 @@ pub(crate) async fn connect_to_any(addresses: &[String]) -> Result<MdsClient> {
 pub(crate) struct Caller {
     /// In the order in which to try them.
     pub(crate) addresses: Vec<String>,
+    pub(crate) trust_dir: PathBuf,
     pub(crate) output: Output,
 }
 
 impl Caller {
     /// Chooses the addresses, and loads this host's key.
     pub(crate) fn new(global: &Global, output: Output) -> anyhow::Result<Self> {
-        Ok(Self { addresses: crate::mds_addresses::prepare(global)?, output })
+        let (addresses, trust_dir) = (crate::mds_addresses::prepare(global)?, &global.trust_dir);
+        Ok(Self { addresses, trust_dir: trust_dir.clone(), output })
     }
 
     /// As [`connect_to_any`], but compares the cluster with that of this host's gateway. If they

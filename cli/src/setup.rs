@@ -10,6 +10,7 @@ pub(crate) mod block_device;
 pub(crate) mod disks;
 pub(crate) mod file_system;
 pub(crate) mod mount_unit;
-pub(crate) mod program;
 pub(crate) mod services;
 pub(crate) mod steps;
+
+pub(crate) use spline_agent::program;

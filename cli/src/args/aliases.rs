@@ -3,8 +3,17 @@
 
 use clap::Command;
 
-const ALIASES: [(&str, &[&str]); 3] =
-    [("ls", &["list"]), ("rm", &["remove", "delete"]), ("info", &["show"])];
+const ALIASES: [(&str, &[&str]); 9] = [
+    ("add", &["create"]),
+    ("create", &["add"]),
+    ("start", &["add", "create"]),
+    ("ls", &["list"]),
+    ("info", &["show"]),
+    ("show", &["info"]),
+    ("rm", &["remove", "delete"]),
+    ("stop", &["rm", "remove", "delete"]),
+    ("keep", &["resume", "undrain"]),
+];
 
 /// Adds the aliases to a command and to all below it.
 pub(super) fn accept(command: Command) -> Command {

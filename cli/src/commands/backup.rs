@@ -35,9 +35,11 @@ pub(crate) enum VolumeBackupCommand {
         after_help = "Examples:\n  spline backup ls vm1\n  spline backup ls --latest"
     )]
     Ls(list::ListFlags),
-    /// Make a new volume from a backup. It can be used at once, while a worker copies its data
+    /// Make a new volume from a backup, which can be used at once while a worker copies its data;
+    /// or give an existing volume the backup's content
     #[command(after_help = "Examples:\n  \
                             spline backup restore 5f3a9c01d2e4b678 vm1-again --wait\n  \
+                            spline backup restore 5f3a9c01d2e4b678 vm1 --in-place\n  \
                             spline backup restore --all --dry-run    for a lost cluster")]
     Restore(restore::RestoreFlags),
     /// Delete a backup. Other backups and restored volumes do not suffer. The next sweep frees its
@@ -68,6 +70,7 @@ pub(crate) enum VolumeBackupCommand {
     #[command(after_help = "Examples:\n  \
                             spline backup schedule vm1 every day at 02:00 keep 7 daily 4 \
                             weekly\n  \
+                            spline backup schedule --label env=prod daily keep 14\n  \
                             spline backup schedule vm1 off\n  \
                             spline backup schedule")]
     Schedule {

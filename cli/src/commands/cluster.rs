@@ -4,10 +4,12 @@
 
 pub(crate) mod close_open;
 pub(crate) mod disks;
+pub(crate) mod maintenance;
+mod recover;
 mod salvage;
 mod scrub;
 mod settings;
-mod status;
+pub(crate) mod status;
 
 use crate::mds_connection::Caller;
 use clap::Subcommand;
@@ -31,6 +33,7 @@ pub(crate) async fn run(command: ClusterCommand, caller: &Caller) -> anyhow::Res
         ClusterCommand::Status { wait, copysets } => status::run(wait, copysets, caller).await,
         ClusterCommand::Disks(command) => disks::run(command, caller).await,
         ClusterCommand::Access(command) => close_open::run(command, caller).await,
+        ClusterCommand::Recover(flags) => recover::run(&flags, caller).await,
         ClusterCommand::Salvage(flags) => salvage::run(&flags, caller).await,
         ClusterCommand::Scrub(args) => scrub::run(&args, caller).await,
         ClusterCommand::Set { settings, yes } => settings::run(&settings, yes, caller).await,
@@ -90,11 +93,17 @@ pub(crate) enum ClusterCommand {
     /// Commands that close and open the cluster.
     #[command(flatten)]
     Access(crate::commands::cluster::close_open::Command),
+    /// Go on without hosts that are lost for good, although the cluster has no quorum without them:
+    /// restore the metadata from this host, salvage, and remove them. Only a plan, until --yes
+    #[command(after_help = "Examples, on a host that has survived:\n  \
+                            spline cluster recover host2 host3\n  \
+                            spline cluster recover host2 host3 --yes")]
+    Recover(recover::RecoverFlags),
     /// Let copysets go on that have lost their quorum for good, and tell what each volume has
     /// lost. Only a plan, until --yes
     #[command(after_help = "Examples:\n  \
                             spline cluster salvage 4 7\n  \
-                            spline cluster salvage 4 7 --yes")]
+                            spline cluster salvage host2 host3 --yes")]
     Salvage(salvage::SalvageFlags),
     /// Check all disks: read every block, compare the replicas, and repair what is damaged. The
     /// chunkservers also do that all the time, slowly
@@ -121,12 +130,10 @@ pub(crate) enum ClusterCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Finish an upgrade: let the cluster use the features of the new build, once all servers and
+    /// Raise the cluster's level: let it use the features of the new build, once all servers and
     /// gateways run it. Before this command, each of them can go back to the old build; afterwards
     /// older builds are refused
-    #[command(after_help = "Example, after the new build is installed on all hosts and all \
-                            servers and gateways are restarted or reloaded:\n  \
-                            spline cluster upgrade")]
+    #[command(after_help = "Example, after spline upgrade:\n  spline cluster upgrade")]
     Upgrade {
         /// Upgrade even if gateways that no longer exist have not given their volumes back, or
         /// workers run an old build. Those workers get no more tasks

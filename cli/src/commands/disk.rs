@@ -4,6 +4,7 @@
 
 mod add;
 mod former_use;
+mod free;
 mod list;
 mod remove;
 
@@ -18,13 +19,18 @@ pub(crate) enum DiskCommand {
     /// where it was interrupted. Needs root
     #[command(after_help = "Examples:\n  \
                             spline disk add /dev/sdb\n  \
+                            spline disk add --all-free\n  \
                             spline disk add /dev/sdc --wipe          it has old data\n  \
                             spline disk add /dev/nvme0n1 --chunkservers 4\n  \
                             spline disk add /srv/spline --capacity 500G")]
     Add(add::AddFlags),
-    /// List the disks of this host, with their chunkservers
-    #[command(after_help = "Example:\n  spline disk ls")]
-    Ls,
+    /// List the disks of this host, with their chunkservers and what SMART says
+    #[command(after_help = "Examples:\n  spline disk ls\n  spline disk ls --free")]
+    Ls {
+        /// List instead the devices that are empty and unused, and could be added. Needs root
+        #[arg(long)]
+        free: bool,
+    },
     /// Move all replicas off a disk, remove its chunkservers from the cluster and from this host,
     /// and unmount it. Erases nothing. May be repeated. Needs root
     #[command(after_help = "Examples:\n  \
@@ -44,8 +50,10 @@ pub(crate) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     match command {
+        DiskCommand::Add(args) if args.all_free => free::add_all(args, global, output).await,
         DiskCommand::Add(args) => add::run(args, global, output).await,
-        DiskCommand::Ls => list::run(global, output).await,
+        DiskCommand::Ls { free: true } => free::list(output).await,
+        DiskCommand::Ls { free: false } => list::run(global, output).await,
         DiskCommand::Rm(args) => remove::run(args, global, output).await,
     }
 }

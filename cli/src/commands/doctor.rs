@@ -4,6 +4,7 @@
 
 mod bundle;
 mod findings;
+mod fstab;
 mod host;
 mod network;
 mod peers;
@@ -37,6 +38,7 @@ pub(crate) async fn run(args: Doctor, global: &Global, output: Output) -> anyhow
     let mut findings = Findings::default();
     host::check(&mut findings).await;
     storage::check(&mut findings).await;
+    fstab::check(&mut findings);
     peers::check(global, &mut findings).await;
     output.print(&findings, Findings::describe)?;
 

@@ -1,30 +1,34 @@
-//! `spline export …`: repeatable commands for programs that start, stop and migrate guests.
+//! `spline export …`: serves volumes to guests and NBD clients. Each command may be repeated.
 //!
 //! Called by `main`. Must not know how an export's process is run.
 
+use crate::commands::libvirt::disk_xml;
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
-use crate::exports::nebd::{Listen, VhostDevice};
+use crate::exports::nebd::{Exposure, Listen, VhostDevice};
+use crate::exports::vhost_disk::{Disk, QemuArguments};
 use crate::exports::{client_count, guest_export, takeover};
 use crate::flags;
 use crate::flags::value;
-use crate::flags::{GatewayAddress, Host, RuntimeDir};
+use crate::flags::{GatewayAddress, RuntimeDir};
 use crate::ui::exit_status::{HELP, help_with_example};
 use crate::ui::output::Output;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use spline_process::config::path;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Commands on the exports of guests.
+/// Commands on exports.
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExportCommand {
-    /// Make sure that a volume is exported, and print its socket. Under systemd the export is a
+    /// Make sure that a volume is exported, and print its socket or URI. Under systemd the export is a
     /// service of its own, which is restarted after a crash. What is left of an earlier guest or
     /// migration is replaced
     #[command(after_help = format!("Examples:\n  \
-                                    spline export start disk0\n  \
-                                    spline export start disk0 --at-boot\n  \
+                                    spline export start disk0 --vhost --at-boot    for QEMU\n  \
+                                    spline export start disk0                      NBD\n  \
+                                    spline export start disk0 --tcp 127.0.0.1:10809\n  \
                                     spline export start disk0 --vhost --migrate\n\n\
                                     {HELP}"))]
     Start(Start),
@@ -61,27 +65,37 @@ pub(crate) enum ExportCommand {
     /// List the NBD and vhost-user-blk exports of this host
     #[command(after_help = "Example:\n  spline export ls --json")]
     Ls(RuntimeDir),
+    /// Print the elements that libvirt's domain XML needs for an export
+    #[command(after_help = "Example:\n  spline export xml disk0 --vhost --target vdb --hook")]
+    Xml {
+        #[command(flatten)]
+        disk: disk_xml::DiskXmlFlags,
+        /// A vhost-user-blk disk instead of NBD
+        #[arg(long)]
+        vhost: bool,
+    },
 }
 
 /// What to export, and how.
 #[derive(Args, Debug)]
 pub(crate) struct Start {
-    /// The volume; VOLUME@SNAPSHOT, which is read-only; or file:/abs/path for a file that the
-    /// gateway may serve
-    #[arg(value_parser = value::exported)]
-    pub(crate) volume: String,
-    /// Refuse writes
-    #[arg(long)]
-    read_only: bool,
-    #[arg(long, conflicts_with = "read_only", help = flags::MIGRATE)]
-    pub(crate) migrate: bool,
+    #[command(flatten)]
+    pub(crate) export: flags::Export,
     /// Also start the export at each boot, until `export stop`
-    #[arg(long, conflicts_with = "migrate")]
+    #[arg(long, conflicts_with_all = ["migrate", "user"])]
     at_boot: bool,
     /// Listen on this unix socket (default: one in the runtime directory)
     #[arg(long, value_name = "PATH", value_parser = path::parser())]
     socket: Option<PathBuf>,
-    /// Serve a vhost-user-blk disk instead of NBD
+    /// Serve NBD on this TCP address instead; only on loopback, unless --allow-insecure is given
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["socket", "vhost"])]
+    tcp: Option<SocketAddr>,
+    /// Accept any address in --tcp. Whoever reaches the port can use the volume, unencrypted; for
+    /// TLS see docs/guides/nbd-tls.md
+    #[arg(long, requires = "tcp")]
+    allow_insecure: bool,
+    /// Serve a vhost-user-blk disk instead of NBD. The arguments for QEMU are printed on standard
+    /// error
     #[arg(long)]
     vhost: bool,
     /// Number of queues that the guest may use
@@ -93,19 +107,28 @@ pub(crate) struct Start {
         value_parser = clap::value_parser!(u16).range(1..=16)
     )]
     queues: u16,
+    /// Number of threads that serve the queues (default: one for each processor, at most 4)
+    #[arg(
+        long,
+        requires = "vhost",
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u16).range(1..=16)
+    )]
+    threads: Option<u16>,
     /// Serial number that the guest sees, at most 20 characters (default: the volume's name)
     #[arg(long, requires = "vhost", value_name = "TEXT")]
     serial: Option<String>,
-    #[command(flatten)]
-    host: Host,
 }
 
 /// What `export start` prints.
 #[derive(Serialize)]
 struct StartReport {
-    socket: PathBuf,
+    /// Unless it listens on TCP.
+    socket: Option<PathBuf>,
     /// For NBD.
     uri: Option<String>,
+    #[serde(flatten)]
+    qemu: Option<QemuArguments>,
     #[serde(flatten)]
     running: guest_export::RunningExport,
 }
@@ -133,8 +156,17 @@ struct ListEntry<'a> {
 pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> {
     match command {
         ExportCommand::Start(args) => {
-            output.print(&start(args)?, |started| started.socket.display().to_string())
+            let started = start(args, output)?;
+            if let Some(qemu) = started.qemu.as_ref().filter(|_| !output.json) {
+                eprint!("{}", qemu.hint());
+            }
+            output.print(&started, |StartReport { socket, uri, .. }| match socket {
+                Some(socket) => socket.display().to_string(),
+                None => uri.clone().unwrap_or_default(),
+            })
         }
+        ExportCommand::Xml { disk, vhost: true } => disk_xml::vhost(&disk, output),
+        ExportCommand::Xml { disk, vhost: false } => disk_xml::nbd(&disk, output),
         ExportCommand::Stop { volume, force, dir } => {
             let mut stopped = false;
             for kind in [Kind::Nbd, Kind::Vhost] {
@@ -160,25 +192,41 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
     }
 }
 
-fn start(args: Start) -> anyhow::Result<StartReport> {
-    let Start { volume, read_only, migrate, at_boot, socket, vhost, queues, serial, host } = args;
-    let export = flags::Export { migrate, ..host.export(&volume, read_only) };
-    let socket = match socket {
-        Some(path) => std::path::absolute(path)?,
+fn start(args: Start, output: Output) -> anyhow::Result<StartReport> {
+    let Start { export, at_boot, socket, tcp, allow_insecure, vhost, queues, threads, serial } =
+        args;
+    let path = || match &socket {
+        Some(path) => Ok(std::path::absolute(path)?),
         None => {
-            crate::exports::default_socket(&export, if vhost { Kind::Vhost } else { Kind::Nbd })?
+            crate::exports::default_socket(&export, if vhost { Kind::Vhost } else { Kind::Nbd })
         }
     };
-    let listen = if vhost {
-        Listen::Vhost(VhostDevice { socket: socket.clone(), queues, threads: None, serial })
-    } else {
-        Listen::Nbd(NbdAddress::Unix(socket.clone()))
+    let (socket, listen) = match tcp {
+        Some(address) => (None, Listen::Nbd(NbdAddress::Tcp(address))),
+        None if vhost => {
+            let device = VhostDevice { socket: path()?, queues, threads, serial };
+            (Some(device.socket.clone()), Listen::Vhost(device))
+        }
+        None => (Some(path()?), Listen::Nbd(NbdAddress::Unix(path()?))),
     };
-    let spec = crate::exports::spec(export, listen)?;
-    let running = if at_boot {
-        guest_export::start_at_boot(&spec)
-    } else {
-        guest_export::start(&spec, guest_export::Guest::MayRun)
-    }?;
-    Ok(StartReport { socket, uri: (!vhost).then(|| spec.address()), running })
+    if tcp.is_some_and(|address| !address.ip().is_loopback()) && allow_insecure {
+        output.warn("whoever reaches the port can use the volume, and nothing is encrypted");
+    }
+
+    let mut spec = crate::exports::spec(export, listen)?;
+    let reach = if allow_insecure { Exposure::Insecure } else { Exposure::ThisHost };
+    let running = match at_boot {
+        true => guest_export::start_at_boot(&spec, reach)?,
+        false => guest_export::start(&spec, guest_export::Guest::MayRun, reach)?,
+    };
+
+    // The chosen port replaces port 0.
+    if let Some(address) = running.tcp_address().filter(|_| tcp.is_some()) {
+        spec.listen = Listen::Nbd(address);
+    }
+    let qemu = socket
+        .as_deref()
+        .filter(|_| vhost)
+        .map(|socket| QemuArguments::of(&Disk { volume: &spec.volume, socket, queues }));
+    Ok(StartReport { socket, uri: (!vhost).then(|| spec.address()), qemu, running })
 }

@@ -14,9 +14,10 @@ mod walk;
 
 pub(super) use tier::follow_restore;
 
+use super::volume::{self, VolumeCommand};
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::{Global, KeyDirFlag, value};
-use crate::mds_connection;
+use crate::mds_connection::{self, Caller};
 use crate::transfer::Cluster;
 use crate::ui::exit_status::help_with_example;
 use crate::ui::output::{Output, counted};
@@ -37,7 +38,7 @@ pub(crate) enum FsCommand {
         /// Its name, which is that of its volume
         #[arg(value_parser = value::new_volume)]
         name: VolumeName,
-        /// Its size, at least 1G. spline volume resize enlarges it
+        /// Its size, at least 1G
         #[arg(required_unless_present = "size_flag")]
         size: Option<ByteSize>,
         /// The same as SIZE
@@ -56,6 +57,13 @@ pub(crate) enum FsCommand {
         #[arg(value_parser = value::volume)]
         name: VolumeName,
     },
+    /// Enlarge a file system, also while it is mounted
+    #[command(after_help = "Example:\n  spline fs resize shared +100G")]
+    Resize(volume::ResizeFlags),
+    /// Delete a file system and all its files, which stay in the trash for the cluster's
+    /// trash_time. Asks for confirmation first; a script needs --yes
+    #[command(after_help = "Example:\n  spline fs rm shared --yes")]
+    Rm(volume::RemoveFlags),
     /// Mount a file system or a snapshot on this host, until umount. Needs root, or fusermount3
     #[command(after_help = "Examples:\n  spline fs mount shared /mnt/shared\n  \
                             spline fs mount shared /home/alice --path /home/alice\n  \
@@ -136,6 +144,14 @@ pub(crate) async fn run(command: FsCommand, global: &Global, output: Output) -> 
         }
         FsCommand::Ls => output.print(&connect().await?.file_systems().await?, list::human),
         FsCommand::Info { name } => info::run(&connect().await?, &name, output).await,
+        FsCommand::Resize(flags) => {
+            connect().await?.file_system(&flags.name).await?;
+            volume::run(VolumeCommand::Resize(flags), &Caller::new(global, output)?).await
+        }
+        FsCommand::Rm(flags) => {
+            connect().await?.file_system(&flags.name).await?;
+            volume::run(VolumeCommand::Rm(flags), &Caller::new(global, output)?).await
+        }
         FsCommand::Mount(flags) => mount::run(&connect().await?, flags, global, output).await,
         FsCommand::Quota(flags) => quota::run(&connect().await?, flags, output).await,
         FsCommand::Tier(flags) => tier::run(&connect().await?, flags, output).await,
@@ -185,7 +201,7 @@ async fn create(
 ) -> anyhow::Result<()> {
     let volume = client.create(name, spec).await?;
     warn_of_pool(client, &volume, output).await;
-    super::volume::warn_of_size(client, &volume, output).await;
+    volume::warn_of_size(client, &volume, output).await;
 
     // Its first server formats it. Until then it can have no snapshot.
     if let Err(error) = server::inspect(client, name).await {

@@ -3,9 +3,10 @@
 //! Called by `main`. Must not know generated types or what a certificate contains.
 
 pub(crate) mod invitation;
-mod loss;
+pub(crate) mod loss;
 
 use crate::commands::cluster::close_open;
+use crate::commands::cluster::disks::{self, DiskSelector, DrainFlags, MaintainFlags};
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::setup::steps::DryRun;
@@ -99,6 +100,16 @@ pub(crate) enum HostCommand {
         #[arg(long, requires = "lost")]
         dry_run: bool,
     },
+    /// Prepare a host for a restart. Succeeds when every copyset and the metadata have a quorum
+    /// without it, and NVMe exports have left it. Names the volumes that are open there
+    #[command(after_help = "Example:\n  spline host maintain host4 && ssh host4 reboot")]
+    Maintain(MaintainFlags),
+    /// Move all replicas off a host, while guests go on. Run it again to see what is left
+    #[command(after_help = "Example:\n  spline host drain host4 --wait 2h")]
+    Drain(DrainFlags),
+    /// End the maintenance or the drain of a host
+    #[command(after_help = "Example:\n  spline host keep host4")]
+    Keep(DiskSelector),
     /// Have hosts replace their keys now, as they do each month
     #[command(
         after_help = "Examples:\n  spline host renew host2 --wait 1min\n  spline host renew --all"
@@ -217,6 +228,9 @@ pub(crate) async fn run(command: HostCommand, caller: &Caller) -> anyhow::Result
             };
             close_open::print_change(&client.remove_host(name, force).await?, describe, output)
         }
+        HostCommand::Maintain(flags) => disks::run(disks::Command::Maintain(flags), caller).await,
+        HostCommand::Drain(flags) => disks::run(disks::Command::Drain(flags), caller).await,
+        HostCommand::Keep(which) => disks::run(disks::Command::Keep(which), caller).await,
         HostCommand::Renew { names, wait, .. } => renew(&client, names, wait, output).await,
         HostCommand::Adopt { name, chunkservers } => {
             client.move_disks(name.clone(), chunkservers.clone()).await?;

@@ -51,7 +51,7 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
     let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
     let dir = HostDir::new(&global.trust_dir);
     let had = dir.load()?;
-    let config = configure(&args, had.as_ref())?;
+    let (config, address) = configure(&args, had.as_ref())?;
     crate::flags::replicas::warn_of_two(args.replicas, output);
     let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let names = args.hosts.iter().map(ToString::to_string);
@@ -67,8 +67,8 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
         steps.take("wait for this host's certificate".into(), certified).await?;
     }
     services::enable_target(&mut steps).await?;
-    services::start_clients(had.as_ref().map(Credentials::host), &mut steps).await?;
-    steps.enable_and_start(services::API).await?;
+    services::start_clients(had.as_ref().map(Credentials::host), Some(address), &mut steps).await?;
+    services::CONSOLE.start(Some(address), false, &mut steps).await?;
 
     let mut report = Report::default();
     let connect = || mds_connection::connect_as(global, output);
@@ -103,8 +103,8 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
     steps.finish(report, &text)
 }
 
-/// Makes all checks, and returns the metadata server's config.
-fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig> {
+/// Makes all checks, and returns the metadata server's config and this host's address.
+fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<(MdsConfig, IpAddr)> {
     let mut config = MdsConfig::load()?;
     let (has_metadata, written) = (config.has_metadata(), config.address()?);
     let is_founder = has_metadata && written.is_some() && config.found.join.is_empty();
@@ -139,7 +139,8 @@ fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig
             services::config_of("mds").display()
         );
     }
-    config.listen_on(written.map_or_else(|| address::own(args.address), Ok)?);
+    let address = written.map_or_else(|| address::own(args.address), Ok)?;
+    config.listen_on(address);
     if let Some(replicas) = args.replicas.filter(|replicas| *replicas != config.found.replicas) {
         ensure!(
             !has_metadata,
@@ -150,5 +151,5 @@ fn configure(args: &Init, had: Option<&Credentials>) -> anyhow::Result<MdsConfig
     if !has_metadata {
         config.add_unless_set("trash_time", "1d");
     }
-    Ok(config)
+    Ok((config, address))
 }

@@ -33,7 +33,7 @@ pub(crate) struct Join {
     #[arg(long, overrides_with = "again")]
     again: bool,
     /// Also configure and start what the host's roles say: gateway, file server, metadata server,
-    /// worker. May be repeated, and then goes on where it was interrupted
+    /// worker, agent. May be repeated, and then goes on where it was interrupted
     #[arg(long)]
     start: bool,
     /// Show the steps of --start, but change nothing and keep the token
@@ -147,15 +147,16 @@ async fn join_and_start(
     };
 
     services::enable_target(&mut steps).await?;
+    let servers = dir.servers();
+    let address = written.map_or_else(|| address::towards(&servers), Ok);
     if host.has(Role::Mds) {
-        let servers = dir.servers();
-        config.listen_on(written.map_or_else(|| address::towards(&servers), Ok)?);
+        config.listen_on(*address.as_ref().map_err(|error| anyhow!("{error:#}"))?);
         if config.found.join.is_empty() && !config.has_metadata() {
             config.add("join", servers)?;
         }
         config.start(&mut steps).await?;
     }
-    services::start_clients(Some(host), &mut steps).await?;
+    services::start_clients(Some(host), address.ok(), &mut steps).await?;
 
     let roles = list(&Vec::from_iter(host.roles.iter().map(|role| role.title())));
     let mut text =

@@ -13,6 +13,7 @@ mod disks;
 mod domain_xml;
 mod migration_watch;
 
+use crate::exports::nebd::Exposure;
 use crate::exports::nebd::{files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::value::{is_of_cluster, snapshot};
@@ -145,7 +146,7 @@ impl Hook {
         for disk in disks {
             let export = self.host.export(&disk.volume, disk.read_only);
             let spec = exports::spec(Export { migrate: is_incoming, ..export }, disk.listen())?;
-            guest_export::start(&spec, guest_export::Guest::New)?;
+            guest_export::start(&spec, guest_export::Guest::New, Exposure::ThisHost)?;
         }
         Ok(())
     }

@@ -134,13 +134,16 @@ fn export(args: NbdExportFlags) -> anyhow::Result<ExportReport> {
 pub(crate) enum NbdCommand {
     /// Start a nebd process that serves a volume, wait until it is ready, and print its NBD URI. If
     /// the volume is exported already, only print the URI
-    #[command(after_help = "Examples:\n  \
+    #[command(
+        hide = true,
+        after_help = "Examples:\n  \
                             spline nbd export disk0 --socket /tmp/disk0.sock\n  \
-                            spline nbd export disk0 --tcp 127.0.0.1:10809 --read-only")]
+                            spline nbd export disk0 --tcp 127.0.0.1:10809 --read-only"
+    )]
     Export(NbdExportFlags),
     /// Stop the nebd process that serves a volume. Its clients are disconnected; the volume is not
     /// deleted
-    #[command(after_help = "Example:\n  spline nbd rm disk0")]
+    #[command(hide = true, after_help = "Example:\n  spline nbd rm disk0")]
     Rm {
         /// The volume, as `nbd ls` shows it
         volume: String,
@@ -191,7 +194,7 @@ pub(crate) enum NbdCommand {
     #[command(after_help = "Example:\n  spline nbd ls")]
     Ls(RuntimeDir),
     /// Print the element that libvirt's domain XML needs for an export
-    #[command(after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
+    #[command(hide = true, after_help = "Example:\n  spline nbd xml disk0 --target vdb --hook")]
     Xml(crate::commands::libvirt::disk_xml::DiskXmlFlags),
     /// Manage the clients that may use this host's exports over TLS
     #[command(subcommand, after_help = "Example:\n  spline nbd client add web1 --write 'web1-*'")]

@@ -109,6 +109,7 @@ pub(crate) enum SnapshotCommand {
     /// schedules
     #[command(after_help = "Examples:\n  \
                       spline snapshot schedule vm1 every 1h keep 24 hourly 7 daily\n  \
+                      spline snapshot schedule --prefix prod/ daily keep 7\n  \
                       spline snapshot schedule vm1 off\n  \
                       spline snapshot schedule")]
     Schedule(crate::commands::schedule::ScheduleFlags),

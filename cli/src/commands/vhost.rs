@@ -1,15 +1,12 @@
-//! `spline vhost …`
-//!
-//! Called by `main`. Must not know the vhost-user protocol or nebd's flags; [`vhost_disk`] knows
-//! what QEMU and libvirt want, [`qemu_version`] which QEMU there is.
+//! `spline vhost …`: the spelling of earlier releases for `spline export … --vhost`, without a
+//! service of systemd. The help does not list it.
 
+use crate::exports;
 use crate::exports::nebd::status::{self, Kind};
 use crate::exports::nebd::{Exposure, Listen, VhostDevice};
-use crate::exports::vhost_disk::Disk;
-use crate::exports::{self, qemu_version, vhost_disk};
+use crate::exports::vhost_disk::{Disk, QemuArguments};
 use crate::flags::{Export, RuntimeDir};
 use crate::ui::output::Output;
-use crate::ui::shell_quoting::quoted;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use spline_process::config::path;
@@ -27,11 +24,8 @@ struct ExportReport {
     /// Address of the metrics page.
     #[serde(skip_serializing_if = "Option::is_none")]
     metrics: Option<SocketAddr>,
-    /// QEMU's arguments for the disk.
-    qemu: Vec<String>,
-    /// QEMU's arguments for guest memory that the export's process can map; `SIZE` stands for the
-    /// guest's memory size.
-    qemu_memory: Vec<String>,
+    #[serde(flatten)]
+    qemu: QemuArguments,
 }
 
 /// Executes one command on exports.
@@ -41,10 +35,9 @@ struct ExportReport {
 pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     match command {
         VhostCommand::Export(args) => {
-            let version = qemu_version::installed();
-            let exported = export(args, version)?;
+            let exported = export(args)?;
             if !output.json {
-                eprint!("{}", hint(&exported, version));
+                eprint!("{}", exported.qemu.hint());
                 exported
                     .metrics
                     .iter()
@@ -64,10 +57,7 @@ pub(crate) fn run(command: VhostCommand, output: Output) -> anyhow::Result<()> {
     }
 }
 
-fn export(
-    args: VhostExportFlags,
-    version: Option<qemu_version::Version>,
-) -> anyhow::Result<ExportReport> {
+fn export(args: VhostExportFlags) -> anyhow::Result<ExportReport> {
     let known = exports::known(Kind::Vhost, &args.export)?;
     let socket = match (args.socket, known.as_ref().and_then(|export| export.sockets.first())) {
         (Some(path), _) => std::path::absolute(path)?,
@@ -90,8 +80,7 @@ fn export(
     let (spec, export) = exports::start(args.export, Listen::Vhost(device), Exposure::ThisHost)?;
     let disk = Disk { volume: &spec.volume, socket: &socket, queues };
     Ok(ExportReport {
-        qemu: disk.qemu(qemu_version::reconnect(version)),
-        qemu_memory: vhost_disk::qemu_memory(),
+        qemu: QemuArguments::of(&disk),
         queues,
         pid: export.pid,
         metrics: export.metrics,
@@ -99,21 +88,6 @@ fn export(
         log: spec.log,
         socket: socket.clone(),
     })
-}
-
-fn hint(exported: &ExportReport, version: Option<qemu_version::Version>) -> String {
-    let line = |arguments: &[String]| {
-        arguments.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
-    };
-    let (memory, disk) = (line(&exported.qemu_memory), line(&exported.qemu));
-    let unknown = match version {
-        Some(_) => "",
-        None => {
-            "(no QEMU found here; from version 9.2 on, write reconnect-ms=1000 instead of \
-             reconnect=1)\n"
-        }
-    };
-    format!("qemu-system-{} … -m SIZE {memory} \\\n  {disk}\n{unknown}", std::env::consts::ARCH)
 }
 
 /// Commands on vhost-user-blk exports.
@@ -166,31 +140,4 @@ pub(crate) struct VhostExportFlags {
     /// Serial number that the guest sees, at most 20 characters (default: the volume's name)
     #[arg(long, value_name = "TEXT")]
     pub(crate) serial: Option<String>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_line_for_qemu_can_be_pasted_whatever_the_socket_is_called() {
-        let socket = PathBuf::from("/run/a b/it's $HOME.sock");
-        let disk = Disk { volume: "disk0", socket: &socket, queues: 4 };
-        let exported = ExportReport {
-            volume: "disk0".into(),
-            queues: 4,
-            pid: 1,
-            log: PathBuf::new(),
-            metrics: None,
-            qemu: disk.qemu("reconnect=1"),
-            qemu_memory: vhost_disk::qemu_memory(),
-            socket: socket.clone(),
-        };
-        // The shell's own words, one a line, in place of QEMU.
-        let pasted = format!("printf '%s\\n' {}", hint(&exported, Some((7, 2))));
-        let said = std::process::Command::new("sh").args(["-c", &pasted]).output().expect("runs");
-        let words = String::from_utf8(said.stdout).expect("text");
-        let wanted = [exported.qemu_memory, exported.qemu].concat().join("\n");
-        assert!(words.ends_with(&format!("\n{wanted}\n")), "{words}");
-    }
 }

@@ -8,6 +8,8 @@ mod losses;
 mod named_move;
 mod remove;
 
+pub(crate) use remove::RemoveFlags;
+
 use crate::flags;
 use crate::flags::BlockSizeArg;
 use crate::flags::attributes::{AttributeFlags, SelectorFlags};
@@ -86,8 +88,8 @@ pub(crate) async fn run(command: VolumeCommand, caller: &Caller) -> anyhow::Resu
             output.print(&client.get(&name).await?, |volume| info(volume, unix_ms()))
         }
         VolumeCommand::Losses { name } => losses::show(&client, &name, output).await,
-        VolumeCommand::AcceptLoss { name } => losses::accept(&client, &name, output).await,
-        VolumeCommand::Resize { name, size, size_flag } => {
+        VolumeCommand::AcceptLoss { names } => losses::accept(&client, &names, output).await,
+        VolumeCommand::Resize(ResizeFlags { name, size, size_flag }) => {
             let now = async { Ok(client.get(&name).await?.size_bytes) };
             let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
             let volume = client.resize(&name, size).await?;
@@ -206,6 +208,7 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("labels", labels(&volume.labels)),
         ("created", since_date(volume.created_unix_ms, now_ms)),
         ("snapshots", volume.snapshots.to_string()),
+        ("last backup", list::last_backup(volume, now_ms)),
     ];
 
     let moves = [
@@ -300,33 +303,17 @@ pub(crate) enum VolumeCommand {
     },
     /// Let a volume be written again although a salvage has lost some of its data. Its schedules
     /// go on, and replace older snapshots and backups in time
-    #[command(after_help = "Example:\n  spline volume accept-loss disk0")]
+    #[command(after_help = "Example:\n  spline volume accept-loss disk0 disk1")]
     AcceptLoss {
-        /// The volume
-        #[arg(value_parser = crate::flags::value::volume)]
-        name: VolumeName,
+        /// The volumes. With several, --json prints a list
+        #[arg(required = true, value_name = "NAME", value_parser = crate::flags::value::volume)]
+        names: Vec<VolumeName>,
     },
     /// Enlarge a volume or a file system; guests see the new size at once or when they reconnect
     #[command(after_help = "Examples:\n  \
                             spline volume resize disk0 20G\n  \
                             spline volume resize disk0 +10G")]
-    Resize {
-        /// The volume's name
-        #[arg(value_parser = crate::flags::value::volume)]
-        name: VolumeName,
-        /// The volume's new size, which must not be smaller than the old one; or + and what to add
-        #[arg(required_unless_present = "size_flag", allow_hyphen_values = true)]
-        size: Option<NewSize>,
-        /// The same as SIZE
-        #[arg(
-            long = "size",
-            short = 's',
-            value_name = "SIZE",
-            conflicts_with = "size",
-            allow_hyphen_values = true
-        )]
-        size_flag: Option<NewSize>,
-    },
+    Resize(ResizeFlags),
     /// Limit what a volume's clients may do together, or protect it. Takes effect within two
     /// seconds, also for guests that run. What is not named stays as it is
     #[command(after_help = "Limits:\n  \
@@ -377,7 +364,7 @@ pub(crate) enum VolumeCommand {
     /// for confirmation first. In a script, where nobody can answer, it needs --yes; without it,
     /// nothing is deleted and the exit status is 2
     #[command(after_help = "Example:\n  spline volume rm disk0 --yes")]
-    Rm(remove::RemoveFlags),
+    Rm(RemoveFlags),
     /// Move a volume while its guest runs. With one name it goes to another pool or becomes
     /// encrypted, and keeps its name. With two it moves between a local file, an image of Ceph and
     /// the cluster: run that on the host that exports the volume. The source is then kept, and its
@@ -387,6 +374,26 @@ pub(crate) enum VolumeCommand {
     /// Commands that copy content.
     #[command(flatten)]
     Transfer(crate::transfer::TransferCommand),
+}
+
+/// What to enlarge.
+#[derive(clap::Args, Debug)]
+pub(crate) struct ResizeFlags {
+    /// The volume's name
+    #[arg(value_parser = crate::flags::value::volume)]
+    pub(crate) name: VolumeName,
+    /// The volume's new size, which must not be smaller than the old one; or + and what to add
+    #[arg(required_unless_present = "size_flag", allow_hyphen_values = true)]
+    size: Option<NewSize>,
+    /// The same as SIZE
+    #[arg(
+        long = "size",
+        short = 's',
+        value_name = "SIZE",
+        conflicts_with = "size",
+        allow_hyphen_values = true
+    )]
+    size_flag: Option<NewSize>,
 }
 
 /// One argument of `volume set`.

@@ -7,6 +7,7 @@
 use super::process_settings::ProcessSettings;
 use super::systemd_unit::{self, Unit};
 use super::{SERVE_LIMIT, client_count, status_of};
+use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{self, ExportStatus, Kind};
 use crate::exports::nebd::{Exposure, NebdSpec, files};
 use crate::ui::exit_status::Refusal;
@@ -41,6 +42,12 @@ pub(crate) struct RunningExport {
     unit: Option<String>,
 }
 
+impl RunningExport {
+    pub(crate) fn tcp_address(&self) -> Option<NbdAddress> {
+        self.export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)))
+    }
+}
+
 /// What becomes of an existing export.
 #[derive(PartialEq, Eq, Debug)]
 enum Decision {
@@ -71,7 +78,11 @@ fn decide(found: &ExportStatus, has_clients: bool, migrate: bool, guest: Guest) 
 ///
 /// # Errors
 /// Why it is not served, or why an existing export is in the way.
-pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExport> {
+pub(crate) fn start(
+    spec: &NebdSpec,
+    guest: Guest,
+    reach: Exposure,
+) -> anyhow::Result<RunningExport> {
     let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
     let _lock = lock(volume, runtime_dir)?;
     let running = |export, started| RunningExport {
@@ -83,8 +94,8 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
     if let Some(found) = status_of(kind, volume, runtime_dir)? {
         match decide(&found, client_count::count(&found) > 0, spec.migrate, guest) {
             Decision::Keep => {
-                // These commands have no --shared, so they take such an export as it is.
-                let shared = ProcessSettings::of(&found).is_some_and(|it| it.shared);
+                // libvirt's hook has no --shared, and takes such an export as it is.
+                let shared = spec.shared || ProcessSettings::of(&found).is_some_and(|it| it.shared);
                 let export = super::same(found, &NebdSpec { shared, ..spec.clone() })
                     .map_err(|error| Refusal::Differs(format!("{error:#}")))?;
                 return Ok(running(export, false));
@@ -98,9 +109,10 @@ pub(crate) fn start(spec: &NebdSpec, guest: Guest) -> anyhow::Result<RunningExpo
     }
 
     end(kind, volume, runtime_dir)?;
-    let served = match Unit::installed(kind, volume, runtime_dir) {
-        Some(unit) => unit.start(spec),
-        None => super::start_anew(spec, Exposure::ThisHost),
+    // The service has a user of its own.
+    let served = match Unit::installed(kind, volume, runtime_dir).filter(|_| spec.user.is_none()) {
+        Some(unit) => unit.start(spec, reach),
+        None => super::start_anew(spec, reach),
     };
     if served.is_err() {
         end(kind, volume, runtime_dir)?;
@@ -151,11 +163,11 @@ pub(crate) fn stop_for_good(
 ///
 /// # Errors
 /// As there, or if the export is no service of systemd.
-pub(crate) fn start_at_boot(spec: &NebdSpec) -> anyhow::Result<RunningExport> {
+pub(crate) fn start_at_boot(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<RunningExport> {
     let (kind, volume, runtime_dir) = (spec.listen.kind(), &*spec.volume, &*spec.runtime_dir);
     Unit::installed(kind, volume, runtime_dir)
         .context("--at-boot needs systemd, Spline's units, and the default --runtime-dir")?;
-    let running = start(spec, Guest::MayRun)?;
+    let running = start(spec, Guest::MayRun, reach)?;
 
     let _lock = lock(volume, runtime_dir)?;
     let unit = Unit::started(kind, volume, runtime_dir).ok_or_else(|| {

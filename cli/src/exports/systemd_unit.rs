@@ -8,7 +8,7 @@ use super::SERVE_LIMIT;
 use crate::config_file::{self, setting};
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
-use crate::exports::nebd::{Listen, NebdSpec, files};
+use crate::exports::nebd::{Exposure, Listen, NebdSpec, files};
 use crate::exports::systemctl;
 use crate::flags;
 use crate::ui::wait::Wait;
@@ -22,6 +22,8 @@ pub(super) const DIR: &str = "/run/spline-export";
 const BOOT_DIR: &str = "/etc/spline/export";
 /// The line of a config whose export waits.
 const MIGRATE: &str = "migrate = true\n";
+/// The line of a config whose export takes its volume from another host.
+const FORCE: &str = "force = true\n";
 
 /// Whether the services may write to this runtime directory.
 pub(super) fn is_for(runtime_dir: &Path) -> bool {
@@ -72,14 +74,17 @@ impl Unit {
     }
 
     /// Starts the service, and waits until it serves. After an error the caller must stop it.
-    pub(super) fn start(&self, spec: &NebdSpec) -> anyhow::Result<ExportStatus> {
+    pub(super) fn start(&self, spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> {
         let unit = self.name();
         let wait = Wait::at_most(SERVE_LIMIT);
-        self.configure(&toml(spec)?)?;
+        let config = toml(spec, reach)?;
+        self.configure(&config)?;
         systemctl::order(&["start", "--no-block", &unit])?;
         loop {
             let found = super::status_of(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
             if let Some(found) = found.filter(|export| export.alive) {
+                // A later process must not take the volume back.
+                config.strip_suffix(FORCE).map(|ordinary| self.configure(ordinary)).transpose()?;
                 if self.boot_config().exists() {
                     self.save_config()?;
                 }
@@ -154,28 +159,38 @@ impl Unit {
     }
 }
 
-fn toml(spec: &NebdSpec) -> anyhow::Result<String> {
-    let mut text = setting("gateway_socket", spec.gateway.to_string_lossy())
-        + "[[export]]\n"
-        + &setting("volume", &*spec.volume);
-    let (key, socket) = match &spec.listen {
-        Listen::Nbd(NbdAddress::Unix(socket)) => ("listen_unix", socket),
-        Listen::Vhost(device) => {
-            text += &format!("vhost_queues = {}\n", device.queues);
-            text.extend(device.serial.iter().map(|serial| setting("serial", &**serial)));
-            ("vhost_socket", &device.socket)
-        }
-        other => bail!("a service needs a unix socket: at={other}"),
-    };
+fn toml(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<String> {
     let dir = spline_export::status::dir(&spec.runtime_dir);
-    ensure!(
-        socket.starts_with(&dir),
-        "the service can only listen in {}, choose another path with --socket: socket={}",
-        dir.display(),
-        socket.display()
-    );
-    text += &setting(key, socket.to_string_lossy());
-    text += &format!("read_only = {}\n", spec.read_only);
-    text.extend(spec.migrate.then_some(MIGRATE));
+    let socket = |key, path: &Path| {
+        ensure!(
+            path.starts_with(&dir),
+            "the service can only listen in {}, choose another path with --socket: socket={}",
+            dir.display(),
+            path.display()
+        );
+        Ok(setting(key, path.to_string_lossy()))
+    };
+
+    let mut text = setting("gateway_socket", spec.gateway.to_string_lossy());
+    text.extend(spec.metrics.map(|address| setting("metrics_listen", address.to_string())));
+    text += &("[[export]]\n".to_owned() + &setting("volume", &*spec.volume));
+    match &spec.listen {
+        Listen::Nbd(NbdAddress::Unix(path)) => text += &socket("listen_unix", path)?,
+        Listen::Nbd(NbdAddress::Tcp(address)) => {
+            text += &setting("listen_tcp", address.to_string());
+            text += &setting("allow_insecure", reach == Exposure::Insecure);
+        }
+        Listen::Vhost(device) => {
+            text += &setting("vhost_queues", device.queues);
+            text.extend(device.threads.map(|threads| setting("vhost_threads", threads)));
+            text.extend(device.serial.iter().map(|serial| setting("serial", &**serial)));
+            text += &socket("vhost_socket", &device.socket)?;
+        }
+        other @ Listen::Device(_) => bail!("a service needs a socket: at={other}"),
+    }
+
+    text += &setting("read_only", spec.read_only);
+    text.extend(spec.shared.then(|| setting("shared", true)));
+    text.extend(spec.migrate.then_some(MIGRATE).or(spec.force.then_some(FORCE)));
     Ok(text)
 }

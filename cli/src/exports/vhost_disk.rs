@@ -4,6 +4,9 @@
 //! "vhost-user back ends" and `-chardev socket`; libvirt's "Domain XML format", disk type
 //! `vhostuser`.
 
+use super::qemu_version;
+use crate::ui::shell_quoting::quoted;
+use serde::Serialize;
 use std::path::Path;
 
 /// Seconds between QEMU's attempts to reconnect: the smallest value of libvirt, which passes it on
@@ -76,9 +79,58 @@ pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
 
+/// How the QEMU of this host gets a disk.
+#[derive(Serialize)]
+pub(crate) struct QemuArguments {
+    /// For the disk.
+    qemu: Vec<String>,
+    /// For guest memory that the export's process can map; `SIZE` stands for the guest's memory
+    /// size.
+    qemu_memory: Vec<String>,
+    #[serde(skip)]
+    is_installed: bool,
+}
+
+impl QemuArguments {
+    pub(crate) fn of(disk: &Disk) -> Self {
+        let version = qemu_version::installed();
+        let qemu = disk.qemu(qemu_version::reconnect(version));
+        Self { qemu, qemu_memory: qemu_memory(), is_installed: version.is_some() }
+    }
+
+    /// As lines for people.
+    pub(crate) fn hint(&self) -> String {
+        let line =
+            |arguments: &[String]| Vec::from_iter(arguments.iter().map(|it| quoted(it))).join(" ");
+        let (memory, disk) = (line(&self.qemu_memory), line(&self.qemu));
+        let unknown = match self.is_installed {
+            true => "",
+            false => {
+                "(no QEMU found here; from version 9.2 on, write reconnect-ms=1000 instead of \
+                 reconnect=1)\n"
+            }
+        };
+        format!("qemu-system-{} … -m SIZE {memory} \\\n  {disk}\n{unknown}", std::env::consts::ARCH)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_line_for_qemu_can_be_pasted_whatever_the_socket_is_called() {
+        let disk = Disk { volume: "disk0", socket: "/run/a b/it's $HOME.sock".as_ref(), queues: 4 };
+        let (qemu, qemu_memory) = (disk.qemu("reconnect=1"), qemu_memory());
+        let arguments = QemuArguments { qemu, qemu_memory, is_installed: true };
+
+        // The shell's own words, one a line, in place of QEMU.
+        let pasted = format!("printf '%s\\n' {}", arguments.hint());
+        let said = std::process::Command::new("sh").args(["-c", &pasted]).output().expect("runs");
+        let words = String::from_utf8(said.stdout).expect("text");
+        let wanted = [arguments.qemu_memory, arguments.qemu].concat().join("\n");
+        assert!(words.ends_with(&format!("\n{wanted}\n")), "{words}");
+    }
 
     #[test]
     fn qemu_is_told_where_and_how() {

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use spline_process::{config, text_decoder};
 use spline_trust::{Host, Role};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 pub(crate) const TARGET: &str = "spline.target";
@@ -19,14 +19,47 @@ pub(crate) const GATEWAY: &str = "spline-gateway.service";
 pub(crate) const WORKER: &str = "spline-worker.service";
 pub(crate) const FILE_SERVER: &str = "spline-fileserver.service";
 pub(crate) const API: &str = "spline-api.service";
-/// Role and unit of the cluster's clients, and how each reads its settings again.
-const CLIENTS: [(Role, &str, &str); 3] = [
-    (Role::Gateway, GATEWAY, "reload"),
-    (Role::Worker, WORKER, "restart"),
-    (Role::Gateway, FILE_SERVER, "restart"),
+pub(crate) const AGENT: &str = "spline-agent.service";
+const BACKUP_TIMER: &str = "spline-mds-backup.timer";
+const MDS_METRICS_PORT: u16 = 9701;
+
+/// A service that calls the metadata servers.
+pub(crate) struct Client {
+    program: &'static str,
+    unit: &'static str,
+    metrics_port: u16,
+    is_for: fn(&Host) -> bool,
+}
+
+const CLIENTS: [Client; 4] = [
+    Client { program: "gateway", unit: GATEWAY, metrics_port: 9710, is_for: Host::runs_gateway },
+    Client {
+        program: "worker",
+        unit: WORKER,
+        metrics_port: 9720,
+        is_for: |it| it.has(Role::Worker),
+    },
+    Client {
+        program: "fileserver",
+        unit: FILE_SERVER,
+        metrics_port: 9730,
+        is_for: |it| it.has(Role::Gateway),
+    },
+    Client {
+        program: "agent",
+        unit: AGENT,
+        metrics_port: 9750,
+        is_for: |it| it.prefix().is_none(),
+    },
 ];
-/// Has a file for each service that must do so, which outlasts an interrupted command.
+/// Only the first host of a cluster gets it.
+pub(crate) const CONSOLE: Client =
+    Client { program: "api", unit: API, metrics_port: 9780, is_for: |_| true };
+
+/// Has a file for each service that must read its settings again, which outlasts an interrupted
+/// command.
 const MARK_DIR: &str = "/run/spline-setup";
+const METRICS: &str = "metrics_listen";
 
 /// The config of a program, such as `mds`.
 pub(crate) fn config_of(program: &str) -> PathBuf {
@@ -81,10 +114,15 @@ impl MdsConfig {
         Ok(Some(address))
     }
 
-    /// Adds `listen`, unless the file has it.
+    /// Adds `listen` and `metrics_listen`, unless the file has them.
     pub(crate) fn listen_on(&mut self, address: IpAddr) {
         let listen = SocketAddr::new(address, self.found.listen.port());
         self.add_unless_set("listen", &listen.to_string());
+
+        let metrics = SocketAddr::new(address, MDS_METRICS_PORT);
+        if TcpListener::bind(metrics).is_ok() {
+            self.add_unless_set(METRICS, &metrics.to_string());
+        }
     }
 
     /// Adds a setting, unless the file has it.
@@ -132,7 +170,8 @@ impl MdsConfig {
         if mark_of(MDS).exists() {
             steps.delete(&mark_of(MDS), true).await?;
         }
-        steps.enable_and_start(MDS).await
+        steps.enable_and_start(MDS).await?;
+        steps.enable_and_start(BACKUP_TIMER).await
     }
 }
 
@@ -163,7 +202,7 @@ fn mark_of(unit: &str) -> PathBuf {
 
 /// Before a host joins. A client that runs then does not learn the metadata servers.
 pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()> {
-    for (_, unit, _) in CLIENTS {
+    for Client { unit, .. } in CLIENTS {
         if program::is_active(unit).await? {
             steps.write(&mark_of(unit), "").await?;
         }
@@ -171,27 +210,93 @@ pub(crate) async fn mark_running_clients(steps: &mut Steps) -> anyhow::Result<()
     Ok(())
 }
 
-/// Starts the clients as far as the host has their roles; all without a `host`.
-pub(crate) async fn start_clients(host: Option<&Host>, steps: &mut Steps) -> anyhow::Result<()> {
-    for (role, unit, again) in CLIENTS {
-        let runs = |host: &Host| if unit == GATEWAY { host.runs_gateway() } else { host.has(role) };
-        if !host.is_none_or(runs) {
-            continue;
-        }
+/// Starts the clients as far as the host has their roles; all without a `host`. `address` is its
+/// own in the cluster.
+pub(crate) async fn start_clients(
+    host: Option<&Host>,
+    address: Option<IpAddr>,
+    steps: &mut Steps,
+) -> anyhow::Result<()> {
+    // No agent would tell Prometheus of them.
+    let metrics = address.filter(|_| host.is_none_or(|host| host.prefix().is_none()));
+    for client in CLIENTS.iter().filter(|client| host.is_none_or(client.is_for)) {
         // A dry run has made no mark.
-        let is_stale = mark_of(unit).exists() || (host.is_none() && steps.is_dry_run());
-        if is_stale && program::is_active(unit).await? {
+        client.start(metrics, host.is_none() && steps.is_dry_run(), steps).await?;
+    }
+    Ok(())
+}
+
+impl Client {
+    /// Has it run, and serve its metrics on this address of the host.
+    pub(crate) async fn start(
+        &self,
+        metrics: Option<IpAddr>,
+        mut is_stale: bool,
+        steps: &mut Steps,
+    ) -> anyhow::Result<()> {
+        let (unit, is_active) = (self.unit, program::is_active(self.unit).await?);
+        if let Some(ip) = metrics
+            && let Some(text) = self.config_with_metrics(ip, steps)?
+        {
+            if is_active {
+                steps.write(&mark_of(unit), "").await?;
+            }
+            steps.edit(&config_of(self.program), &text).await?;
+            is_stale = true;
+        }
+
+        if is_active && (is_stale || mark_of(unit).exists()) {
+            let again = if unit == GATEWAY { "reload" } else { "restart" };
             steps.systemctl(again, &[again], unit).await?;
         }
         steps.delete(&mark_of(unit), true).await?;
-        steps.enable_and_start(unit).await?;
+        steps.enable_and_start(unit).await
     }
-    Ok(())
+
+    /// The new text of its config, unless that has the setting.
+    fn config_with_metrics(&self, ip: IpAddr, steps: &Steps) -> anyhow::Result<Option<String>> {
+        let (path, address) = (config_of(self.program), SocketAddr::new(ip, self.metrics_port));
+        let refused = || format!("config file is refused: path={}", path.display());
+        let text = match text_decoder::read(&path) {
+            Err(error) if error.is_not_found() => String::new(),
+            text => text.with_context(refused)?,
+        };
+        let keys: BTreeMap<String, IgnoredAny> =
+            config::parse(&text).map_err(anyhow::Error::msg).with_context(refused)?;
+        if keys.contains_key(METRICS) {
+            return Ok(None);
+        }
+
+        if let Err(error) = TcpListener::bind(address) {
+            let path = path.display();
+            steps.warn(&format!(
+                "{address} can not serve metrics; set {METRICS} in {path}: {error}"
+            ));
+            return Ok(None);
+        }
+        Ok(Some(with_setting(&text, METRICS, &address.to_string())))
+    }
+}
+
+/// Puts a setting in the place of its example, or else first: below a table it would belong to that.
+fn with_setting(text: &str, key: &str, value: &str) -> String {
+    let (line, example) = (setting(key, value), format!("# {key} = "));
+    let mut top = text.split_inclusive('\n').take_while(|it| !it.trim_start().starts_with('['));
+    match top.find(|it| it.starts_with(&example)) {
+        Some(example) => text.replacen(example, &line, 1),
+        None => line + text,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_setting_never_lands_in_a_table() {
+        assert_eq!(with_setting("# A.\n# a = \"1\"\n[b]\n", "a", "2"), "# A.\na = \"2\"\n[b]\n");
+        assert_eq!(with_setting("[b]\n# a = \"1\"\n", "a", "2"), "a = \"2\"\n[b]\n# a = \"1\"\n");
+    }
 
     #[test]
     fn what_somebody_has_written_stays() {

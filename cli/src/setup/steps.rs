@@ -67,6 +67,11 @@ impl Steps {
         self.dry_run
     }
 
+    /// Prints a warning, after which the command continues.
+    pub(crate) fn warn(&self, warning: &str) {
+        self.output.warn(warning);
+    }
+
     /// Takes one step. A dry run returns `None`.
     pub(crate) async fn take<T>(
         &mut self,
@@ -81,6 +86,11 @@ impl Steps {
             eprintln!("- {what}");
         }
         work.await.map(Some).with_context(|| format!("can not {what}"))
+    }
+
+    /// Adds a step to a dry run that could not be prepared without the steps before it.
+    pub(crate) fn plan(&mut self, what: String) {
+        self.steps.push(what);
     }
 
     /// Runs a program.
@@ -99,6 +109,12 @@ impl Steps {
             return Ok(());
         }
         let work = async { Ok(config_file::replace(path, text)?) };
+        self.take(format!("write {}", path.display()), work).await.map(drop)
+    }
+
+    /// As [`Self::write`], for a file that may have secrets: it keeps its owner and its mode.
+    pub(crate) async fn edit(&mut self, path: &Path, text: &str) -> anyhow::Result<()> {
+        let work = async { Ok(config_file::edit(path, text)?) };
         self.take(format!("write {}", path.display()), work).await.map(drop)
     }
 
@@ -130,8 +146,7 @@ impl Steps {
             program::run(&["systemctl", "daemon-reload"], UNIT_LIMIT).await?;
             let line = [&["systemctl"], arguments, &["--", unit]].concat();
             let Err(error) = program::run(&line, UNIT_LIMIT).await else { return Ok(()) };
-            let line = ["journalctl", "--no-pager", "--output=cat", "--lines=5", "--unit", unit];
-            let log = program::run(&line, program::LOOK_LIMIT).await.unwrap_or_default();
+            let log = program::last_log_lines(unit).await;
             anyhow::bail!("{error:#}\n{log}\nRemove the cause, and repeat the command")
         };
         self.take(format!("{what} {unit}"), work).await.map(drop)
@@ -147,6 +162,24 @@ impl Steps {
 
     /// Prints the result. As JSON, its fields stand beside those of the steps.
     pub(crate) fn finish(self, result: impl Serialize, text: &str) -> anyhow::Result<()> {
+        let text = match &self.steps[..] {
+            _ if !self.dry_run => text.to_owned(),
+            [] => "nothing to do".to_owned(),
+            all => format!("without --dry-run, this would:\n- {}", all.join("\n- ")),
+        };
+        self.print(result, text)
+    }
+
+    /// As [`Self::finish`], for a command that is a plan until `--yes`. The text follows the plan.
+    pub(crate) fn finish_with_plan(self, result: impl Serialize, text: &str) -> anyhow::Result<()> {
+        let text = match self.dry_run {
+            true => format!("with --yes, this would:\n- {}\n{text}", self.steps.join("\n- ")),
+            false => text.to_owned(),
+        };
+        self.print(result, text)
+    }
+
+    fn print(&self, result: impl Serialize, text: String) -> anyhow::Result<()> {
         #[derive(Serialize)]
         struct Report<'a, T> {
             #[serde(flatten)]
@@ -155,10 +188,6 @@ impl Steps {
             result: T,
         }
 
-        self.output.print(&Report { steps: &self, result }, |_| match &self.steps[..] {
-            _ if !self.dry_run => text.to_owned(),
-            [] => "nothing to do".to_owned(),
-            all => format!("without --dry-run, this would:\n- {}", all.join("\n- ")),
-        })
+        self.output.print(&Report { steps: self, result }, |_| text)
     }
 }

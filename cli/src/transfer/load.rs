@@ -6,11 +6,11 @@
 
 mod comparison;
 mod diff_precheck;
-mod target;
+pub(super) mod target;
 
 use super::piece::Piece;
 use super::source::Source;
-use super::{Cluster, Format, Load, snapshot_of, unique};
+use super::{Cluster, Format, Load, provisional_name, snapshot_of};
 use crate::flags::BlockSizeArg;
 use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::Output;
@@ -23,9 +23,6 @@ use spline_client::SnapshotReader;
 use spline_types::limits::VOLUME_BYTES_MIN;
 use spline_types::{BlockSize, ByteSize, VolumeName};
 use target::Target;
-
-/// Longest prefix of a provisional name. The rest of that name must fit too.
-const PREFIX_BYTES_MAX: usize = 128;
 
 const UNCHANGED: &str = "interrupted, nothing has changed";
 
@@ -180,16 +177,7 @@ impl Loader<'_> {
         attributes: &Attributes,
     ) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
-        // Beside the final name, because a volume never changes its tenant or leaves a token's
-        // prefix.
-        let name = self.name.as_str();
-        let prefix = name
-            .rmatch_indices('/')
-            .map(|(at, _)| &name[..=at])
-            .find(|it| it.len() <= PREFIX_BYTES_MAX);
-        let provisional: VolumeName = format!("{}loading-{}", prefix.unwrap_or_default(), unique())
-            .parse()
-            .map_err(anyhow::Error::msg)?;
+        let provisional = provisional_name(self.name, "loading")?;
         mds.create_provisional(
             &provisional,
             self.name,

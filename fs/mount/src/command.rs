@@ -94,13 +94,15 @@ pub fn run() -> ExitCode {
             return if error.use_stderr() { WRONG_USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
-    let name = as_typed(&flags.name);
+    let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let name = as_typed(&flags.name, &flags.dir, &fstab);
     let fail = |error: anyhow::Error, code: u8| {
         eprintln!("spline-mount: can not mount {name} on {}: {error:#}", flags.dir.display());
         ExitCode::from(code)
     };
 
-    match Options::parse(&flags.options.join(","), flags.sloppy) {
+    match ensure_is_name(name).and_then(|()| Options::parse(&flags.options.join(","), flags.sloppy))
+    {
         Ok(mut options) => {
             // mount(8) passes `rw` by default. A remount says what it means.
             if name.contains('@') && !options.remounts {
@@ -128,9 +130,39 @@ fn drop_ineffective(options: &mut Options) {
 }
 
 /// mount(8) turns a name into a path if such a file exists: during a boot, `home` becomes `/home`.
-fn as_typed(name: &str) -> &str {
+/// It also follows symbolic links, and then only `fstab` still has the name.
+fn as_typed<'a>(name: &'a str, dir: &Path, fstab: &'a str) -> &'a str {
+    let leads_to = |written: &str, path: &Path| {
+        path == Path::new(written) || fs::canonicalize(written).is_ok_and(|real| real == path)
+    };
+    let written =
+        fstab.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
+            [source, target, "spline" | mount_point::TYPE, ..]
+                if !source.starts_with(['#', '/']) =>
+            {
+                // Only then `target`, which may be a mount that does not answer.
+                (name.starts_with('/') && leads_to(source, name.as_ref()) && leads_to(target, dir))
+                    .then_some(source)
+            }
+            _ => None,
+        });
+
     let relative = env::current_dir().ok().and_then(|dir| Path::new(name).strip_prefix(dir).ok());
-    relative.and_then(Path::to_str).unwrap_or(name)
+    written.or(relative.and_then(Path::to_str)).unwrap_or(name)
+}
+
+/// Refuses `HOST:/NAME` and `NAME:/DIR`, the habits of NFS and CephFS.
+fn ensure_is_name(name: &str) -> anyhow::Result<()> {
+    let Some((before, after)) = name.split_once(":/") else { return Ok(()) };
+    let is_server = before.contains([':', ',']) || before.parse::<std::net::IpAddr>().is_ok();
+    ensure!(
+        !is_server,
+        "write only the name, {after}, and give servers in the option mds=HOST:PORT"
+    );
+    bail!(
+        "write only the name of the file system; a directory in it is the option path=/{after}, and \
+         a server is mds=HOST:PORT"
+    )
 }
 
 fn mount(name: &str, flags: &Flags, options: &Options) -> anyhow::Result<()> {

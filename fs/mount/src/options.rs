@@ -99,7 +99,10 @@ impl Options {
             return Ok(());
         }
 
-        match option.split_once('=').unwrap_or((option, "")) {
+        // mount(8) passes on the quotes that keep a comma in a value.
+        let (key, value) = option.split_once('=').unwrap_or((option, ""));
+        let bare = value.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+        match (key, bare.filter(|it| !it.is_empty()).unwrap_or(value)) {
             ("remount", "") => self.remounts = true,
             ("allow_other", "") => self.allows_others = true,
             ("no_direct_path", "") => self.no_direct_path = true,
@@ -107,9 +110,7 @@ impl Options {
                 bail!("write {key}=VALUE")
             }
             (key @ ("context" | "fscontext" | "defcontext" | "rootcontext"), label) => {
-                let bare = label.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
-                let bare = bare.unwrap_or(label);
-                ensure!(!bare.is_empty() && !bare.contains('"'), "write {key}=\"LABEL\"");
+                ensure!(!label.is_empty() && !label.contains('"'), "write {key}=\"LABEL\"");
                 self.contexts.push(option.to_owned());
             }
             ("path", path) => self.path = path.parse().map_err(Error::msg)?,

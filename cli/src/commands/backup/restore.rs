@@ -4,7 +4,8 @@ use super::backup_id;
 use super::list::is_sound;
 use crate::commands::task::{self, WaitFlags};
 use crate::flags::attributes::AttributeFlags;
-use crate::flags::value;
+use crate::flags::{KeyDirFlag, value};
+use crate::transfer::{self, Cluster};
 use crate::ui::output::{Output, WrongUsage, list, since_date, unix_ms};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
@@ -23,7 +24,7 @@ pub(crate) struct RestoreFlags {
     /// Look only in this store
     #[arg(long)]
     pub(super) store: Option<String>,
-    /// The name of the new volume
+    /// The name of the new volume, or with --in-place of an existing one
     #[arg(value_parser = value::new_volume, required_unless_present = "all")]
     volume: Option<VolumeName>,
     /// Restore every volume of a lost cluster from its newest sound backup, under its own name.
@@ -51,6 +52,12 @@ pub(crate) struct RestoreFlags {
     /// With --all: show the backups, but restore none
     #[arg(long, conflicts_with = "source")]
     pub(super) dry_run: bool,
+    /// Overwrite the volume, which must not be exported. It keeps its settings, schedules and
+    /// snapshots, and a new snapshot keeps its present content
+    #[arg(long, conflicts_with_all = ["all", "size", "lazy", "no_wait", "pool", "labels", "encrypt"])]
+    in_place: bool,
+    #[command(flatten)]
+    keys: KeyDirFlag,
     /// Make the volume larger than the backup
     #[arg(long, value_parser = crate::flags::size::total)]
     size: Option<ByteSize>,
@@ -100,6 +107,12 @@ pub(super) async fn run(
             bail!(WrongUsage(advice(&args, name, &backups, unix_ms())));
         }
     };
+
+    if args.in_place {
+        let cluster = Cluster::connect(client.clone(), &args.keys).await?;
+        let backup = transfer::Backup { id, store: args.store.clone() };
+        return transfer::restore_in_place(&cluster, backup, name, args.progress, output).await;
+    }
 
     let RestoreFlags { store, size, lazy, wait, progress, .. } = &args;
     let mut restored = client
@@ -166,6 +179,7 @@ fn advice(
         args.store.as_ref().map(|store| format!(" --store {}", quoted(store))),
         args.size.map(|size| format!(" --size {}", size.0)),
         encrypt.then(|| " --encrypt".to_owned()),
+        args.in_place.then(|| " --in-place".to_owned()),
         args.lazy.then(|| " --lazy".to_owned()),
         args.wait.then(|| " --wait".to_owned()),
     ];

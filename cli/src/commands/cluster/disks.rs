@@ -3,6 +3,7 @@
 //! Called by [`super::run`]. The cluster does the work; these commands ask for it and watch. Must
 //! not know generated types.
 
+use super::maintenance;
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::output::{Output, table};
@@ -11,7 +12,7 @@ use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;
-use spline_admin::disks::{Disk, DiskAction, Disks};
+use spline_admin::disks::{Disk, DiskAction, Disks, StopCheck};
 use spline_admin::states::ServerState;
 use spline_types::ByteSize;
 use std::time::{Duration, Instant};
@@ -32,6 +33,37 @@ pub(crate) struct DiskSelector {
     what: String,
 }
 
+/// What to drain.
+#[derive(Args, Debug)]
+pub(crate) struct DrainFlags {
+    /// The chunkservers.
+    #[command(flatten)]
+    which: DiskSelector,
+    /// Show progress until they are empty, at most for this time; then fail, while the drain
+    /// goes on
+    #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
+    wait: Option<u32>,
+}
+
+/// What to prepare for a restart.
+#[derive(Args, Debug)]
+pub(crate) struct MaintainFlags {
+    /// The chunkservers.
+    #[command(flatten)]
+    which: DiskSelector,
+    /// For this time their replicas are not rebuilt elsewhere, at most 24h
+    #[arg(
+        long = "for",
+        value_name = "DURATION",
+        default_value = "30m",
+        value_parser = value::seconds
+    )]
+    seconds: u32,
+    /// Fail if they can not be stopped after this time
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = value::seconds)]
+    wait: u32,
+}
+
 /// Commands on disks.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
@@ -40,15 +72,7 @@ pub(crate) enum Command {
                             spline cluster drain 4\n  \
                             spline cluster drain host4 --wait 2h\n  \
                             spline cluster drain zone=z2")]
-    Drain {
-        /// The chunkservers.
-        #[command(flatten)]
-        which: DiskSelector,
-        /// Show progress until they are empty, at most for this time; then fail, while the drain
-        /// goes on
-        #[arg(long, value_name = "DURATION", value_parser = value::seconds)]
-        wait: Option<u32>,
-    },
+    Drain(DrainFlags),
     /// End the drain or the maintenance of chunkservers
     #[command(after_help = "Example:\n  spline cluster keep zone=z2")]
     Keep(DiskSelector),
@@ -67,27 +91,13 @@ pub(crate) enum Command {
         #[arg(long, requires = "lost")]
         force: bool,
     },
-    /// Prepare chunkservers for a restart. Succeeds when they lead nothing, every copyset has a
-    /// majority without them, and NVMe exports have left the hosts that are named as a whole
+    /// Prepare chunkservers or hosts for a restart. Succeeds when they lead nothing, every copyset
+    /// and the metadata have a quorum without them, and NVMe exports have left. Names the volumes
+    /// that are open there
     #[command(
         after_help = "Example:\n  spline cluster maintain host4 --for 30m && ssh host4 reboot"
     )]
-    Maintain {
-        /// The chunkservers.
-        #[command(flatten)]
-        which: DiskSelector,
-        /// For this time their replicas are not rebuilt elsewhere, at most 24h
-        #[arg(
-            long = "for",
-            value_name = "DURATION",
-            default_value = "30m",
-            value_parser = value::seconds
-        )]
-        seconds: u32,
-        /// Fail if they can not be stopped after this time
-        #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = value::seconds)]
-        wait: u32,
-    },
+    Maintain(MaintainFlags),
     /// Spread the leaders of copysets evenly, now. The cluster also does that by itself, slowly and
     /// roughly
     #[command(after_help = "Example:\n  spline cluster balance --leaders")]
@@ -115,7 +125,7 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
 
     let (client, output) = (caller.connect().await?, caller.output);
     let (disks, verdict) = match command {
-        Command::Drain { which, wait } => {
+        Command::Drain(DrainFlags { which, wait }) => {
             let mut disks = mark_when_known(&client, DiskAction::Drain, &which.what).await?;
             if let Some(seconds) = wait {
                 disks = drained(&client, &which.what, seconds, output).await?;
@@ -130,7 +140,11 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
             (disks, verdict)
         }
         Command::Keep(which) => {
-            (client.mark_disks(DiskAction::Keep, &which.what).await?, "in normal use".into())
+            let disks = match client.check_stop(&which.what).await? {
+                Some(StopCheck { has_disks: false, .. }) => Disks::default(),
+                _ => client.mark_disks(DiskAction::Keep, &which.what).await?,
+            };
+            (disks, "in normal use".into())
         }
         Command::Rm { which, lost: true, force } => (
             mark_when_known(&client, DiskAction::Lose { force }, &which.what).await?,
@@ -146,10 +160,9 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
                            disable it. A new disk in its place has another id, and must stay";
             (disks, verdict.into())
         }
-        Command::Maintain { which: DiskSelector { what }, seconds, wait } => (
-            maintain(&client, &what, seconds, wait).await?,
-            format!("safe to stop; afterwards: spline cluster keep {}", quoted(&what)),
-        ),
+        Command::Maintain(MaintainFlags { which: DiskSelector { what }, seconds, wait }) => {
+            return maintenance::run(&client, &what, seconds, wait, output).await;
+        }
         Command::Balance { leaders: _, wait } => {
             // A refusal of the first call is final.
             client.balance_leaders().await?;
@@ -165,7 +178,7 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
 }
 
 /// Repeats `look` until it succeeds. That also outlasts a change of the metadata leader.
-async fn until<T>(
+pub(crate) async fn until<T>(
     seconds: u32,
     mut look: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -244,43 +257,6 @@ pub(crate) async fn drained(
     }
 }
 
-async fn maintain(
-    client: &MdsClient,
-    what: &str,
-    seconds: u32,
-    wait: u32,
-) -> anyhow::Result<Disks> {
-    client.mark_disks(DiskAction::Maintain(seconds), what).await?;
-    let marked = Instant::now();
-    let lasts = |disks: &Disks| disks.chunkservers.iter().all(|disk| disk.maintenance_left_ms > 0);
-    let spared = until(wait, async || {
-        let disks = client.disks(Some(what), Some(marked.elapsed())).await?;
-        ensure!(
-            disks.dependent == 0 || !lasts(&disks),
-            "{} copysets are still led there, or have no majority elsewhere that is up and caught \
-             up; see spline cluster status, then try again, or end the maintenance with spline \
-             cluster keep {}",
-            disks.dependent,
-            quoted(what)
-        );
-        ensure!(
-            disks.nvme_exports == 0,
-            "{} NVMe exports have a portal there, and no other portal serves them; see spline \
-             nvme ls, repair or add one, run spline cluster keep {}, and try again",
-            disks.nvme_exports,
-            quoted(what)
-        );
-        Ok(disks)
-    });
-    let disks = spared.await.context("not safe to stop")?;
-    ensure!(
-        lasts(&disks),
-        "not safe to stop: the maintenance is over already, try again with more time: \
-         for={seconds}s"
-    );
-    Ok(disks)
-}
-
 /// What a drain still has to move, if anything.
 fn left(disks: &Disks) -> Option<String> {
     let replicas: u32 = disks.chunkservers.iter().map(|disk| disk.replicas).sum();
@@ -294,7 +270,11 @@ fn left(disks: &Disks) -> Option<String> {
     }
 }
 
-fn human(disks: &Disks, verdict: &str) -> String {
+pub(super) fn human(disks: &Disks, verdict: &str) -> String {
+    if disks.chunkservers.is_empty() {
+        return format!("{verdict}\n");
+    }
+
     let row = |disk: &Disk| {
         let mut state = disk.state.to_string();
         if disk.draining {

@@ -9,9 +9,9 @@ use spline_types::ByteSize;
 /// What is to be salvaged.
 #[derive(clap::Args, Debug)]
 pub(crate) struct SalvageFlags {
-    /// The ids of the chunkservers whose data is lost for good
-    #[arg(value_name = "ID")]
-    chunkservers: Vec<u32>,
+    /// The chunkservers whose data is lost for good: their ids, or the names of their hosts
+    #[arg(value_name = "ID|HOST")]
+    chunkservers: Vec<String>,
     /// Do it. The chunkservers are banned: their data is never used again, even if they return
     #[arg(long, short)]
     yes: bool,
@@ -23,8 +23,25 @@ pub(crate) struct SalvageFlags {
 /// The metadata server's refusal, or that it does not answer.
 pub(crate) async fn run(flags: &SalvageFlags, caller: &Caller) -> anyhow::Result<()> {
     let client = caller.connect().await?;
-    let salvage = client.salvage(&flags.chunkservers, flags.yes).await?;
-    caller.output.print(&salvage, |salvage| human(salvage, &flags.chunkservers))
+    let mut ids = Vec::new();
+    for what in &flags.chunkservers {
+        match what.parse() {
+            Ok(id) => ids.push(id),
+            Err(_) => ids
+                .extend(client.disks(Some(what), None).await?.chunkservers.iter().map(|it| it.id)),
+        }
+    }
+
+    let salvage = client.salvage(&ids, flags.yes).await?;
+    caller.output.print(&salvage, |salvage| human(salvage, &ids))
+}
+
+/// The verdict of each volume.
+pub(super) fn verdicts(volumes: &[VolumeVerdict]) -> String {
+    if volumes.is_empty() {
+        return "no volume has data in the copysets without a quorum\n".to_owned();
+    }
+    table(&["volume", "verdict", "missing"], &[], volumes.iter().map(row))
 }
 
 fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
@@ -35,11 +52,7 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
             .to_owned();
     }
 
-    let mut text = if volumes.is_empty() {
-        "no volume has data in the copysets without a quorum\n".to_owned()
-    } else {
-        table(&["volume", "verdict", "missing"], &[], volumes.iter().map(row))
-    };
+    let mut text = verdicts(volumes);
     let restart = if *done { "restart" } else { "would restart" };
     text += &format!(
         "\ncopysets that {restart} from their last replica: {}; empty: {empty_copysets}\n",

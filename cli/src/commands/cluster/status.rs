@@ -3,6 +3,7 @@
 //! Called by [`super::run`]. Must not know generated types or how a table is drawn.
 
 use super::NotServing;
+use crate::commands::warning;
 use crate::mds_connection::{self, Caller};
 use crate::ui::output::{ago, counted, or_dash, table};
 use crate::ui::wait::Wait;
@@ -77,7 +78,7 @@ async fn healthy(caller: &Caller, limit: Duration) -> anyhow::Result<ClusterStat
 }
 
 /// What the cluster lacks to be healthy, if anything.
-fn missing(status: &ClusterStatus) -> Option<String> {
+pub(crate) fn missing(status: &ClusterStatus) -> Option<String> {
     let up = status.chunkservers.iter().filter(|server| server.state == ServerState::Up).count();
     let total = status.copysets.len();
     let healthy = status
@@ -118,13 +119,17 @@ fn level(status: &ClusterStatus) -> String {
 }
 
 /// The end of the first line: how guests are affected.
-fn effect_on_guests(status: &ClusterStatus) -> &'static str {
-    match &status.writes {
+fn effect_on_guests(status: &ClusterStatus) -> String {
+    let of_older_build = match &status.writes {
         GuestWrites::Unreported => "",
         GuestWrites::GoOn => "; guests' writes go on",
         GuestWrites::Refused => "; guests' writes are refused where they need new space",
         GuestWrites::Wait => "; guests' writes wait",
         _ => "; whether guests' writes go on is not known yet",
+    };
+    match &*status.writes_text {
+        "" => of_older_build.to_owned(),
+        text => format!("; {text}"),
     }
 }
 
@@ -141,15 +146,13 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
         effect_on_guests(status)
     );
     text += &pools(status);
-    for warning in &status.warnings {
-        text += &format!("! {}\n", warning.text);
-    }
+    text += &warning::describe(&status.causes);
 
     text.push('\n');
     text += &table(
         &[
             "id", "state", "zone", "host", "address", "used", "capacity", "replicas", "leads",
-            "heard", "build", "class", "pool",
+            "heard", "build", "class", "pool", "device",
         ],
         &[0, 5, 6, 7, 8, 9],
         status.chunkservers.iter().map(|server| {
@@ -167,6 +170,7 @@ fn human(status: &ClusterStatus, all_copysets: bool) -> String {
                 build(server, status),
                 or_dash(&server.class),
                 or_dash(&server.pool),
+                or_dash(&server.device),
             ]
         }),
     );
@@ -222,12 +226,20 @@ fn state(server: &Chunkserver) -> String {
     let maintenance = (server.maintenance_left_ms > 0)
         .then(|| format!("maintenance, {} left", span(server.maintenance_left_ms.div_ceil(1000))));
     let plain = (server.state != ServerState::Up || (drain.is_none() && maintenance.is_none()))
-        .then(|| server.state.to_string());
+        .then(|| if server.failed { "failed".to_owned() } else { server.state.to_string() });
     let lagging = (server.lagging > 0).then(|| "catching up".to_owned());
     let health = (!matches!(server.health, ServerHealth::Unreported | ServerHealth::Ok))
         .then(|| server.health.as_str().replace('_', " "));
-    let parts =
-        [plain, health, drain, maintenance, lagging, server.full.then(|| "full".to_owned())];
+    let failing = (server.smart == "failing" && !server.failed).then(|| "failing".to_owned());
+    let parts = [
+        plain,
+        health,
+        failing,
+        drain,
+        maintenance,
+        lagging,
+        server.full.then(|| "full".to_owned()),
+    ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
@@ -283,7 +295,7 @@ fn copysets(shown: &[&Copyset]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::cluster::Warning;
+    use spline_admin::cluster::{Cause, Warning};
 
     #[test]
     fn the_wait_ends_only_when_all_members_have_shown_that_they_keep_up() {
@@ -317,6 +329,8 @@ mod tests {
             chunkservers: Vec::new(),
             copysets: vec![copyset(1, CopysetState::Healthy), copyset(2, CopysetState::Degraded)],
             writes: GuestWrites::GoOn,
+            writes_text: String::new(),
+            causes: Vec::new(),
             warnings: Vec::new(),
             level: 0,
             newest_level: 0,
@@ -360,7 +374,11 @@ mod tests {
 
         status.warnings =
             vec![warning(WarningKind::Other("down".into()), "chunkserver 3 is down", "warning")];
-        assert_eq!(human(&status, false).lines().nth(1), Some("! chunkserver 3 is down"));
+        let (effects, next_step) = (status.warnings.clone(), "start it".into());
+        let cause = Cause { text: "host a is down".into(), effects, next_step, ..Cause::default() };
+        status.causes = vec![Cause { muted_ms: 1, ..cause.clone() }, cause];
+        let lines = "\n! host a is down\n  - chunkserver 3 is down\n  next: start it\nmuted: 1 ";
+        assert!(human(&status, false).contains(lines), "{}", human(&status, false));
         assert!(
             missing(&status).is_some_and(|missing| missing.ends_with("; chunkserver 3 is down"))
         );

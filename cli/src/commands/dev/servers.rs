@@ -61,9 +61,10 @@ impl Servers {
             "admin_socket": "",
             "copysets": copysets,
         });
-        let mds = Mds::start(config(settings)?, &mut registry)
+        let mut mds = Mds::start(config(settings)?, &mut registry)
             .await
             .context("can not start the metadata server")?;
+        mds.keep_history();
         pages.serve(registry)?;
 
         let mut chunkservers = Vec::new();

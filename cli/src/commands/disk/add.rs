@@ -17,7 +17,7 @@ use crate::ui::confirmation;
 use crate::ui::output::{Output, WrongUsage, list};
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail, ensure};
-use serde_json::json;
+use serde::Serialize;
 use spline_admin::MdsClient;
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::states::{ServerState, VolumeHealth};
@@ -34,20 +34,34 @@ use std::path::{Path, PathBuf};
 
 /// The ports of a host's chunkservers.
 const PORTS: Range<u16> = 6800..7056;
+/// A chunkserver serves its metrics so many ports higher.
+const METRICS_OFFSET: u16 = 3000;
 /// Most volumes in a message.
 const NAMED_MAX: usize = 10;
 /// Less would hardly hold a chunkserver's log.
-const SIZE_MIN: ByteSize = ByteSize(1 << 30);
+pub(super) const SIZE_MIN: ByteSize = ByteSize(1 << 30);
 /// What a chunkserver's log and reserve take beyond a sixteenth of its disk, and that part's limit.
 const LOG_EXTRA: ByteSize = ByteSize(384 << 20);
 const LOG_MAX: ByteSize = ByteSize(1 << 30);
 
 /// The disk to add.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub(crate) struct AddFlags {
     /// A block device, which is formatted; an empty directory; or a disk of this cluster
-    #[arg(value_name = "DEVICE|DIR", value_parser = path::parser())]
-    path: PathBuf,
+    #[arg(
+        value_name = "DEVICE|DIR",
+        value_parser = path::parser(),
+        required = false,
+        required_unless_present = "all_free",
+        default_value_if("all_free", "true", "/dev"),
+    )]
+    pub(super) path: PathBuf,
+    /// Add each device that `disk ls --free` shows. Asks first
+    #[arg(long, conflicts_with_all = ["path", "wipe"])]
+    pub(super) all_free: bool,
+    /// Do not ask. Scripts need this with --all-free
+    #[arg(long, short, requires = "all_free")]
+    pub(super) yes: bool,
     /// Erase the file system or the partitions on the device. Asks for its name first
     #[arg(long)]
     wipe: bool,
@@ -78,7 +92,7 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
     #[command(flatten)]
-    dry_run: DryRun,
+    pub(super) dry_run: DryRun,
 }
 
 /// What is at the path, after all checks.
@@ -112,8 +126,28 @@ impl Medium {
     }
 }
 
-pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
+/// A disk that is in use now.
+#[derive(Serialize)]
+pub(super) struct AddedDisk {
+    disk: String,
+    units: Vec<String>,
+    /// For people.
+    #[serde(skip)]
+    pub(super) text: String,
+}
+
+pub(super) async fn run(args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
     let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
+    let added = add(args, global, &mut steps, output).await?;
+    steps.finish(&added, &added.text)
+}
+
+pub(super) async fn add(
+    mut args: AddFlags,
+    global: &Global,
+    steps: &mut Steps,
+    output: Output,
+) -> anyhow::Result<AddedDisk> {
     let dir = HostDir::new(&global.trust_dir);
     let own = dir.load()?.context("this host is in no cluster, run spline init or join first")?;
     ensure!(
@@ -180,11 +214,11 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
         ));
     }
 
-    mount(disk, chunkservers, &medium, &mut steps).await?;
+    mount(disk, chunkservers, &medium, steps).await?;
     for (path, text) in &files {
         steps.write(path, text).await?;
     }
-    services::enable_target(&mut steps).await?;
+    services::enable_target(steps).await?;
     let units = Vec::from_iter(disk.layout(chunkservers).iter().map(|(it, _)| it.unit()));
     for unit in &units {
         steps.enable_and_start(unit).await?;
@@ -196,7 +230,7 @@ pub(super) async fn run(mut args: AddFlags, global: &Global, output: Output) -> 
     if !steps.is_dry_run() {
         text.extend(class_and_pool(disk, &client).await);
     }
-    steps.finish(json!({ "disk": disk.name, "units": units }), &text)
+    Ok(AddedDisk { disk: disk.name.clone(), units, text })
 }
 
 /// A line that shows where a disk has landed, because the kernel's class may not be the expected
@@ -399,7 +433,13 @@ fn free_addresses(ip: IpAddr, all: &[LocalDisk]) -> impl Iterator<Item = SocketA
     let configs = all.iter().flat_map(|disk| disk.chunkservers.values());
     let taken = Vec::from_iter(configs.filter_map(|config| Some(config.listen().ok()?.port())));
     let ports = PORTS.filter(move |port| !taken.contains(port));
-    ports.map(move |port| SocketAddr::new(ip, port)).filter(|at| TcpListener::bind(at).is_ok())
+    let is_free =
+        |at: &SocketAddr| [*at, metrics_of(*at)].iter().all(|it| TcpListener::bind(it).is_ok());
+    ports.map(move |port| SocketAddr::new(ip, port)).filter(is_free)
+}
+
+fn metrics_of(listen: SocketAddr) -> SocketAddr {
+    SocketAddr::new(listen.ip(), listen.port() + METRICS_OFFSET)
 }
 
 /// The configs and drop-ins that the disk lacks, in the order in which to write them.
@@ -432,6 +472,7 @@ fn files_of(
             addresses.next().with_context(|| format!("no port is free: ports={PORTS:?}"))?;
         let mut text = setting("data_dir", data_dir.to_string_lossy());
         text += &setting("listen", listen.to_string());
+        text += &setting("metrics_listen", metrics_of(listen).to_string());
         text.extend(args.zone.as_deref().map(|zone| setting("zone", zone)));
         text.extend(args.class.as_ref().map(|class| setting("class", class.as_str())));
         text.extend(capacity.map(|bytes| setting("capacity", format!("{}M", bytes.0 >> 20))));

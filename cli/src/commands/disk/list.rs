@@ -6,7 +6,7 @@ use crate::setup::disks::{self, LocalDisk};
 use crate::setup::file_system::FileSystem;
 use crate::setup::mount_unit::{MountUnit, Source};
 use crate::setup::program;
-use crate::ui::output::{Output, table};
+use crate::ui::output::{Output, or_dash, table};
 use serde::Serialize;
 use spline_admin::cluster::Chunkserver;
 use spline_types::ByteSize;
@@ -83,11 +83,13 @@ fn describe(entries: &[DiskEntry]) -> String {
                 let [used, capacity] = [it.used_bytes, it.capacity_bytes].map(ByteSize);
                 [
                     it.id.to_string(),
-                    it.state.to_string(),
+                    if it.failed { "failed".into() } else { it.state.to_string() },
                     used.to_string(),
                     capacity.to_string(),
                     it.class.clone(),
                     it.pool.clone(),
+                    or_dash(&it.smart),
+                    it.wear_percent.map_or_else(|| "-".into(), |percent| format!("{percent} %")),
                 ]
             }));
             rows.push(row);
@@ -95,6 +97,7 @@ fn describe(entries: &[DiskEntry]) -> String {
     }
     let titles = [
         "disk", "source", "service", "address", "id", "state", "used", "capacity", "class", "pool",
+        "smart", "wear",
     ];
     table(&titles, &[4, 6, 7], rows)
 }

@@ -225,6 +225,9 @@ async fn drain(
         }
         Ok(())
     };
+    for id in unmarked.iter().filter(|_| steps.is_dry_run()) {
+        client.check_drain(id).await?;
+    }
     if !unmarked.is_empty() {
         steps.take(format!("drain chunkservers {}", list(&unmarked)), mark).await?;
     }

@@ -27,8 +27,14 @@ pub(super) async fn check(findings: &mut Findings) {
 
 async fn check_services(findings: &mut Findings) -> anyhow::Result<()> {
     let mut units = Vec::from(
-        [services::MDS, services::GATEWAY, services::WORKER, services::FILE_SERVER]
-            .map(String::from),
+        [
+            services::MDS,
+            services::GATEWAY,
+            services::WORKER,
+            services::FILE_SERVER,
+            services::AGENT,
+        ]
+        .map(String::from),
     );
     // The check of mounts reports a config that can not be read.
     let all = disks::all().unwrap_or_default();

@@ -11,10 +11,10 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::cluster::Copyset;
-use spline_admin::disks::DiskAction;
+use spline_admin::disks::{Disk, DiskAction};
 use spline_admin::hosts::Host;
 use spline_admin::metadata_servers::Member;
-use spline_admin::states::{CopysetState, HostState, MemberRole, ServerState};
+use spline_admin::states::{CopysetState, FileSystemState, HostState, MemberRole, ServerState};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -23,6 +23,13 @@ const SILENCE_MS: u64 = 10_000;
 /// A leader that has not heard of a host may be new, and hears of a living one within this time.
 const REPORT_WAIT: Duration = Duration::from_secs(5);
 
+/// A host that is not heard, and what the cluster has of it.
+pub(crate) struct SilentHost {
+    host: Host,
+    disks: Vec<Disk>,
+    members: Vec<Member>,
+}
+
 pub(super) async fn run(
     client: &MdsClient,
     name: &str,
@@ -30,13 +37,34 @@ pub(super) async fn run(
     dry_run: DryRun,
     output: Output,
 ) -> anyhow::Result<()> {
+    let mut steps = Steps::new(dry_run, output);
+    let removed = remove(client, name, force, &mut steps).await?;
+    let text = advice(client, &removed).await?;
+
+    let (ids, replicas) = (removed.ids(), removed.replicas());
+    let name = &removed.host.name;
+    steps.finish(json!({ "removed": name, "chunkservers": ids, "replicas_left": replicas }), &text)
+}
+
+impl SilentHost {
+    fn ids(&self) -> Vec<u32> {
+        self.disks.iter().map(|disk| disk.id).collect()
+    }
+
+    fn replicas(&self) -> u32 {
+        self.disks.iter().map(|disk| disk.replicas).sum()
+    }
+}
+
+/// Refuses a host of which a process is heard.
+pub(crate) async fn ensure_silent(client: &MdsClient, name: &str) -> anyhow::Result<SilentHost> {
     let (mut host, mut others) = find(client, name).await?;
     if host.heard_ms.is_none() && host.state == HostState::Joined {
         tokio::time::sleep(REPORT_WAIT).await;
         (host, others) = find(client, name).await?;
     }
     let (name, what) = (&host.name, format!("host={}", host.name));
-    let disks = if_found(look_when_known(client, DiskAction::Lose { force }, &what).await)?;
+    let disks = if_found(client.disks(Some(&what), None).await)?;
     let disks = disks.map(|disks| disks.chunkservers).unwrap_or_default();
 
     // A new host may have taken over the address.
@@ -62,35 +90,67 @@ pub(super) async fn run(
          that runs, use spline disk rm there, and spline host rm without --lost: host={name}",
         SILENCE_MS / 1000
     );
+    Ok(SilentHost { host, disks, members })
+}
 
+/// Takes all steps that are left.
+pub(crate) async fn remove(
+    client: &MdsClient,
+    name: &str,
+    force: bool,
+    steps: &mut Steps,
+) -> anyhow::Result<SilentHost> {
+    let what = format!("host={name}");
+    if_found(look_when_known(client, DiskAction::Lose { force }, &what).await)?;
+    let silent = ensure_silent(client, name).await?;
+    let SilentHost { host: Host { name, state, .. }, disks, members } = &silent;
     ensure!(
         disks.iter().all(|disk| disk.maintenance_left_ms == 0),
         "the host is in maintenance; if it will not come back, run spline cluster keep {name} first"
     );
 
-    let mut steps = Steps::new(dry_run, output);
     // First, so that nothing is changed if a quorum needs the disks.
-    let ids = Vec::from_iter(disks.iter().map(|disk| disk.id));
+    let ids = silent.ids();
     if disks.iter().any(|disk| disk.state != ServerState::Gone) {
         let lose = mark_when_known(client, DiskAction::Lose { force }, &what);
         steps.take(format!("give up chunkservers {}", list(&ids)), lose).await?;
     }
-    for Member { id, .. } in &members {
+    for Member { id, .. } in members {
         steps.take(format!("remove metadata server {id}"), mds::remove(client, *id)).await?;
     }
-    if !is_removed {
+    if *state != HostState::Removed {
         let revoke = async { Ok(client.remove_host(name.clone(), false).await?.unconfirmed) };
         let unconfirmed = steps.take(format!("revoke the certificate of {name}"), revoke).await?;
         if let Some(servers) = unconfirmed.filter(|servers| !servers.is_empty()) {
-            output.warn(&format!("not confirmed by: {}", servers.join(", ")));
+            steps.warn(&format!("not confirmed by: {}", servers.join(", ")));
         }
     }
-    let replicas: u32 = disks.iter().map(|disk| disk.replicas).sum();
-    if replicas == 0 && !disks.is_empty() {
+    if silent.replicas() == 0 && !disks.is_empty() {
         let forget = mark_when_known(client, DiskAction::Forget, &what);
         steps.take(format!("take chunkservers {} off the list", list(&ids)), forget).await?;
     }
+    if let Err(error) = evict_mounts(client, name, steps).await {
+        steps.warn(&format!("its mounts may keep their locks; repeat this command: {error:#}"));
+    }
+    Ok(silent)
+}
 
+async fn evict_mounts(client: &MdsClient, host: &str, steps: &mut Steps) -> anyhow::Result<()> {
+    // An older metadata server refuses the call.
+    let all = client.file_systems().await.unwrap_or_default().file_systems;
+    for served in all.iter().filter(|it| it.mounts > 0 && it.state == FileSystemState::Serving) {
+        let name = served.name.parse().map_err(anyhow::Error::msg)?;
+        if client.inspect_file_system(&name).await?.mounts.iter().any(|it| it.host == host) {
+            let evict = async { Ok(client.evict_mounts(&name, host, false).await?) };
+            steps.take(format!("evict its mounts of {name}"), evict).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn advice(client: &MdsClient, removed: &SilentHost) -> anyhow::Result<String> {
+    let (host, ids, replicas) = (&removed.host, removed.ids(), removed.replicas());
+    let name = &host.name;
     let mut text = format!("host {name} is removed\n");
     let has_no_quorum = |copyset: &Copyset| {
         copyset.state == CopysetState::Unavailable
@@ -110,7 +170,7 @@ pub(super) async fn run(
     if host.roles.iter().any(|role| role == "admin") {
         text += "if somebody else may have its disks, run: spline authority replace\n";
     }
-    steps.finish(json!({ "removed": name, "chunkservers": ids, "replicas_left": replicas }), &text)
+    Ok(text)
 }
 
 /// The host of this name, and all others.

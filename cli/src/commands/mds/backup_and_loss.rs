@@ -3,7 +3,7 @@
 //! Must not know: generated types, what a backup contains.
 
 use crate::ui::confirmation;
-use crate::ui::output::{Output, pairs};
+use crate::ui::output::{Output, pairs, unix_ms, utc};
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use spline_admin::MdsClient;
@@ -17,10 +17,15 @@ use std::path::{Path, PathBuf};
 pub(crate) enum BackupCommand {
     /// Write all metadata to a file, while the cluster works on. `spline-mds restore` reads it. The
     /// authority's key, a secret, goes to FILE.key
-    #[command(after_help = "Example:\n  spline mds backup /backup/today")]
+    #[command(after_help = "Examples:\n  \
+                            spline mds backup /backup/today\n  \
+                            spline mds backup /backup --keep 14")]
     Backup {
         /// An existing file is replaced once the new one is complete
         file: PathBuf,
+        /// FILE is a directory: write a file with the date in its name, and keep only so many
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+        keep: Option<u16>,
     },
     /// After a restore, stop waiting for chunkservers whose disks are lost. Names the volumes that
     /// this hurts
@@ -42,7 +47,14 @@ pub(crate) async fn run(
     output: Output,
 ) -> anyhow::Result<()> {
     match command {
-        BackupCommand::Backup { file } => back_up(&file, mds, output).await,
+        BackupCommand::Backup { file, keep: None } => back_up(&file, mds, output).await,
+        BackupCommand::Backup { file: dir, keep: Some(keep) } => {
+            ensure!(dir.is_dir(), "with --keep, name a directory: path={}", dir.display());
+            let name = format!("{DATED}{}", utc(unix_ms()).replace(':', ""));
+            back_up(&dir.join(&name), mds, output).await?;
+            delete_oldest(&dir, &name, keep.into())
+                .with_context(|| format!("can not delete old backups: path={}", dir.display()))
+        }
         BackupCommand::AcceptLoss { yes } => {
             let loss = mds.accept_loss(yes).await?;
             output.print(&loss, describe)?;
@@ -91,6 +103,30 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
     )
 }
 
+/// How the names of backups begin that have a date.
+const DATED: &str = "metadata-";
+
+/// Keeps `newest` whatever the dates of the others are: the clock may have been wrong.
+fn delete_oldest(dir: &Path, newest: &str, keep: usize) -> std::io::Result<()> {
+    let is_dated = |name: &String| {
+        let date = name.strip_prefix(DATED).unwrap_or_default();
+        chrono::NaiveDateTime::parse_from_str(date, "%Y-%m-%dT%H%M%SZ").is_ok()
+    };
+    let names =
+        std::fs::read_dir(dir)?.flatten().filter_map(|it| it.file_name().into_string().ok());
+    let mut older = Vec::from_iter(names.filter(|name| is_dated(name) && name != newest));
+    older.sort();
+
+    for path in older.iter().rev().skip(keep - 1).map(|name| dir.join(name)) {
+        let key = path.with_added_extension("key");
+        if key.exists() {
+            std::fs::remove_file(key)?;
+        }
+        std::fs::remove_file(path)?;
+    }
+    Ok(())
+}
+
 /// Most copysets that are named to people. `--json` has all.
 const COPYSETS_MAX: usize = 12;
 const ACCEPTED: &str = "the loss is accepted, volumes open again; spline status names the next step if copysets \
@@ -120,4 +156,25 @@ fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
     let options = Options { mode: Mode::PRIVATE, owner: None, temporary: Some(&temporary) };
     replace_durably(path, bytes, options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_dated_backups_are_deleted() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let day = |day: u8| format!("metadata-2027-01-0{day}T000000Z");
+        let others = ["metadata-before-upgrade".to_owned(), day(2) + ".key"];
+        for name in (1..=4).map(day).chain(others) {
+            std::fs::write(dir.path().join(name), "")?;
+        }
+
+        delete_oldest(dir.path(), &day(1), 2)?;
+        let mut left = Vec::from_iter(std::fs::read_dir(&dir)?.flatten().map(|it| it.file_name()));
+        left.sort();
+        assert_eq!(left, [&*day(1), &day(4), "metadata-before-upgrade"]);
+        Ok(())
+    }
 }

@@ -3,13 +3,13 @@
 //! Called by [`super::run`]. People see each page when it arrives. Programs get one array, or
 //! nothing if a page fails.
 
-use crate::ui::output::{Output, labels, table, write, write_part};
+use crate::ui::output::{Output, labels, since_date, table, unix_ms, write, write_part};
 use spline_admin::MdsClient;
 use spline_admin::states::MoveState;
 use spline_admin::volumes::{Filter, Volume};
 use spline_types::ByteSize;
 
-const TITLES: [&str; 12] = [
+const TITLES: [&str; 13] = [
     "name",
     "size",
     "stored",
@@ -22,6 +22,7 @@ const TITLES: [&str; 12] = [
     "health",
     "labels",
     "kind",
+    "last backup",
 ];
 /// Columns that are aligned to the right.
 const RIGHT: [usize; 4] = [1, 2, 3, 6];
@@ -87,7 +88,13 @@ fn row(volume: &Volume) -> Vec<String> {
         health(volume),
         labels(&volume.labels),
         volume.kind.clone(),
+        last_backup(volume, unix_ms()),
     ]
+}
+
+/// The age of the state that the newest backup has.
+pub(super) fn last_backup(volume: &Volume, now_ms: u64) -> String {
+    volume.last_backup_unix_ms.map_or_else(|| "-".into(), |then| since_date(then, now_ms))
 }
 
 /// The health of a volume, the verdict of a salvage that keeps it read-only, and its part in moves.

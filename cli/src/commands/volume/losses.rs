@@ -5,6 +5,7 @@ use spline_admin::MdsClient;
 use spline_admin::mirrors::Mirror;
 use spline_admin::salvage::Losses;
 use spline_admin::states::{MirrorRole, MirrorState, Verdict};
+use spline_admin::volumes::Volume;
 use spline_types::VolumeName;
 
 pub(super) async fn show(
@@ -22,20 +23,38 @@ pub(super) async fn show(
 
 pub(super) async fn accept(
     client: &MdsClient,
-    name: &VolumeName,
+    names: &[VolumeName],
     output: Output,
 ) -> anyhow::Result<()> {
-    let next = if is_file_system(client, name).await {
-        format!(
-            "its old mounts are stale: unmount them, mount it again if spline fs check {name} \
-             finds no problem, and verify its files before you use them"
-        )
-    } else {
-        "restart its exports, and check its file systems first".to_owned()
-    };
-    let volume = client.accept_volume_loss(name).await?;
-    warn_of_standby(client, name, true, output).await;
-    output.print(&volume, |_| format!("{name} can be written; {next}"))
+    // So that a mistyped name changes nothing.
+    for name in names {
+        client.losses(name).await?;
+    }
+
+    let mut volumes = Vec::new();
+    for name in names {
+        volumes.push(client.accept_volume_loss(name).await?);
+        warn_of_standby(client, name, true, output).await;
+    }
+
+    let text = String::from_iter(volumes.iter().map(accepted));
+    match &volumes[..] {
+        [only] => output.print(only, |_| text),
+        all => output.print(&all, |_| text),
+    }
+}
+
+fn accepted(volume: &Volume) -> String {
+    let name = &volume.name;
+    if !volume.is_file_system() {
+        return format!(
+            "{name} can be written; restart its exports, and check its file systems first\n"
+        );
+    }
+    format!(
+        "{name} can be written; its old mounts are stale: unmount them, mount it again if spline fs \
+         check {name} finds no problem, and verify its files before you use them\n"
+    )
 }
 
 /// Names the standby of a volume, unless rounds have gone on since its loss was accepted.

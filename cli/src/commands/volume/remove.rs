@@ -11,7 +11,7 @@ use spline_types::{ByteSize, VolumeName};
 pub(crate) struct RemoveFlags {
     /// The volume's name
     #[arg(value_parser = crate::flags::value::volume)]
-    name: VolumeName,
+    pub(crate) name: VolumeName,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,

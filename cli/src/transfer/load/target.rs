@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 /// Pieces from the oldest that is under way to the newest: enough for two chunks, which have
 /// different leaders.
-pub(super) const PIECES_AT_ONCE: usize = 32;
+pub(in crate::transfer) const PIECES_AT_ONCE: usize = 32;
 /// Longest wait for writes under way after a failure or Ctrl-C. An election takes less.
 const SETTLE_LIMIT: Duration = Duration::from_secs(5);
 /// How the holder of a session begins if it is this command.
@@ -28,7 +28,10 @@ const HOLDER: &str = "load:";
 
 /// Refuses a volume that is open. If another load has it, waits until that renews its lease, or
 /// turns out to be dead.
-pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::Result<()> {
+pub(in crate::transfer) async fn until_free(
+    cluster: &Cluster,
+    name: &VolumeName,
+) -> anyhow::Result<()> {
     let mut left_ms = u64::MAX;
     while let Some(session) = cluster.mds.get(name).await?.session {
         match (session.gateway.starts_with(HOLDER), session.lease_left_ms) {
@@ -48,7 +51,7 @@ pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::
 type Writing = JoinHandle<Result<u64, Fault>>;
 
 /// A volume that is open for loading.
-pub(super) struct Target<'a> {
+pub(in crate::transfer) struct Target<'a> {
     cluster: &'a Cluster,
     name: &'a VolumeName,
     holder: String,
@@ -61,7 +64,10 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) async fn open(cluster: &'a Cluster, name: &'a VolumeName) -> anyhow::Result<Self> {
+    pub(in crate::transfer) async fn open(
+        cluster: &'a Cluster,
+        name: &'a VolumeName,
+    ) -> anyhow::Result<Self> {
         let (writer, holder) = cluster.open_writer(name, HOLDER).await?;
         let writer = Arc::new(writer);
         let zeros_from = writer.geometry().size;
@@ -78,17 +84,21 @@ impl<'a> Target<'a> {
     }
 
     /// Takes note that the volume is new.
-    pub(super) fn empty(self) -> Self {
+    pub(in crate::transfer) fn empty(self) -> Self {
         Self { zeros_from: 0, ..self }
     }
 
     /// Whether it was neither written, nor resized, nor cut.
-    pub(super) const fn is_untouched(&self) -> bool {
+    pub(in crate::transfer) const fn is_untouched(&self) -> bool {
         self.is_untouched
     }
 
     /// Begins to write a piece of an image that has at least `image_bytes`.
-    pub(super) async fn write(&mut self, piece: Piece, image_bytes: u64) -> anyhow::Result<()> {
+    pub(in crate::transfer) async fn write(
+        &mut self,
+        piece: Piece,
+        image_bytes: u64,
+    ) -> anyhow::Result<()> {
         if piece.range.end > self.writer.geometry().size {
             self.grow(image_bytes).await?;
         }
@@ -107,7 +117,7 @@ impl<'a> Target<'a> {
     }
 
     /// Waits until all is durable, and gives the volume its final size.
-    pub(super) async fn finish(&mut self, image_bytes: u64) -> anyhow::Result<()> {
+    pub(in crate::transfer) async fn finish(&mut self, image_bytes: u64) -> anyhow::Result<()> {
         while !self.under_way.is_empty() {
             self.end_oldest().await?;
         }
@@ -116,7 +126,7 @@ impl<'a> Target<'a> {
     }
 
     /// Makes a snapshot of what was written.
-    pub(super) async fn cut(&mut self, snapshot: &SnapshotName) -> anyhow::Result<()> {
+    pub(in crate::transfer) async fn cut(&mut self, snapshot: &SnapshotName) -> anyhow::Result<()> {
         let name = snapshot_of(self.name, snapshot)?;
         let cut = self.cluster.mds.cut(std::slice::from_ref(&name), false, &[]).await?;
         ensure!(
@@ -132,7 +142,7 @@ impl<'a> Target<'a> {
     /// Gives the volume back, and returns how much was written. While writes are under way the
     /// session is left to run out instead, so that the next one fences them
     /// (`no_late_duplicate`).
-    pub(super) async fn close(self) -> anyhow::Result<ByteSize> {
+    pub(in crate::transfer) async fn close(self) -> anyhow::Result<ByteSize> {
         let ended =
             futures_util::future::join_all(self.under_way.into_iter().map(|(_, task)| task));
         tokio::time::timeout(SETTLE_LIMIT, ended)

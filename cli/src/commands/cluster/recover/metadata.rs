@@ -1,0 +1,108 @@
+//! The first step of a recovery: this host's metadata server becomes a group of its own.
+
+use crate::setup::program::{self, LOOK_LIMIT};
+use crate::setup::services::{self, MDS};
+use crate::setup::steps::Steps;
+use crate::ui::output::list;
+use crate::ui::progress::Interrupt;
+use anyhow::{Context, ensure};
+use spline_admin::metadata_servers::{MdsGroup, Member};
+use spline_admin::states::MemberRole;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Metadata servers greet each other several times in this time.
+const SILENCE_MS: u64 = 10_000;
+/// It reads and writes all metadata once.
+const RESTORE_LIMIT: Duration = Duration::from_mins(10);
+
+/// The other hosts whose metadata servers are not heard.
+pub(super) fn silent_hosts(group: &MdsGroup) -> BTreeSet<String> {
+    let is_lost = |it: &&Member| it.role != MemberRole::Leader && !is_own(it) && is_silent(it);
+    group.members.iter().filter(is_lost).map(|it| it.host.clone()).collect()
+}
+
+/// Restores the metadata from this host's own directory. Returns what the user must know of that.
+pub(super) async fn restore(
+    group: &MdsGroup,
+    lost: &BTreeSet<String>,
+    has_run_on: bool,
+    steps: &mut Steps,
+) -> anyhow::Result<Vec<String>> {
+    let others = survivors_elsewhere(group, lost)?;
+    let is_up_to_date = group.is_up_to_date && !has_run_on;
+    let mut notes = vec![match is_up_to_date {
+        true if steps.is_dry_run() => {
+            "This host has all metadata that it has heard of. If the lost hosts may have gone on \
+             without it, add --ran-on."
+        }
+        true => "The metadata was up to date.",
+        false => "The metadata may lack the last changes, so closed volumes get the verdict unknown.",
+    }
+    .to_owned()];
+    if !others.is_empty() {
+        let others = list(&others);
+        notes.push(format!(
+            "Afterwards move data_dir of mds.toml away on {others}, and start spline-mds there."
+        ));
+    }
+
+    let (config, data_dir) =
+        (services::config_of("mds"), services::MdsConfig::load()?.found.data_dir);
+    let program = std::env::current_exe()?.with_file_name("spline-mds");
+    let [program, config, data_dir] = [&program, &config, &data_dir].map(|it| it.to_string_lossy());
+    let mut line = vec![&*program, "--config", &config, "restore", &data_dir];
+    line.extend(is_up_to_date.then_some("--up-to-date"));
+    program::run(&[&program, "--version"], LOOK_LIMIT).await?;
+
+    // Only the process that is stopped here knows that it is up to date, so Ctrl-C must wait.
+    let _deferred = Interrupt::catch()?;
+    steps.systemctl("stop", &["stop"], MDS).await?;
+    let what = "restore the metadata from this host's own copy".to_owned();
+    let restored = steps.run(what, &line, RESTORE_LIMIT).await;
+    steps.systemctl("start", &["start"], MDS).await?;
+    restored.map(|()| notes)
+}
+
+/// Refuses unless the metadata has lost its quorum for good. Returns the other hosts that still have
+/// a metadata server, which must be stopped.
+fn survivors_elsewhere(group: &MdsGroup, lost: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
+    let is_lost = |it: &&Member| lost.contains(&it.host.to_ascii_lowercase());
+    let own = group.members.iter().find(|it| is_own(it));
+    let own = own.context("no metadata server leads; run this on a host whose own has survived")?;
+    ensure!(!is_lost(&own), "this host is among the lost ones; check the names: host={}", own.host);
+
+    if let Some(Member { host, .. }) =
+        group.members.iter().filter(is_lost).find(|it| !is_silent(it))
+    {
+        anyhow::bail!("{host} was heard in the last {} s, so it is not lost", SILENCE_MS / 1000);
+    }
+    let voters = Vec::from_iter(group.members.iter().filter(|it| it.role != MemberRole::Learner));
+    let rest = Vec::from_iter(voters.iter().filter(|it| !is_lost(it)).map(|it| &it.host));
+    ensure!(
+        rest.len() * 2 <= voters.len(),
+        "the metadata needs no restore without these hosts; start its servers on {}, or name all \
+         lost hosts",
+        list(&rest)
+    );
+
+    let others = group.members.iter().filter(|it| !is_lost(it) && it.id != own.id);
+    if let Some(Member { host, .. }) = others.clone().find(|it| !is_silent(it)) {
+        anyhow::bail!(
+            "only one metadata server may go on; run systemctl stop spline-mds on {host}, wait {} \
+             s, and repeat this command",
+            SILENCE_MS / 1000
+        );
+    }
+    Ok(others.map(|it| it.host.clone()).collect())
+}
+
+fn is_own(member: &Member) -> bool {
+    let own = spline_trust::socket_owner::addresses();
+    member.address.parse::<SocketAddr>().is_ok_and(|address| own.contains(&address.ip()))
+}
+
+fn is_silent(member: &Member) -> bool {
+    member.heard_ms.is_none_or(|ms| ms >= SILENCE_MS)
+}

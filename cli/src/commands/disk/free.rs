@@ -1,0 +1,126 @@
+//! `spline disk ls --free` and `spline disk add --all-free`.
+//!
+//! A free device is whole, local and unused, and has no signature of any kind.
+
+use super::add::{self, AddFlags, SIZE_MIN};
+use crate::flags::Global;
+use crate::setup::block_device::BlockDevice;
+use crate::setup::program::{self, LOOK_LIMIT};
+use crate::setup::steps::Steps;
+use crate::ui::confirmation;
+use crate::ui::output::{Output, or_dash, table};
+use anyhow::{Context, ensure};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use spline_types::ByteSize;
+
+/// How the names of devices begin that other storage provides, and that may be a guest's.
+const VIRTUAL: [&str; 4] = ["/dev/nbd", "/dev/rbd", "/dev/drbd", "/dev/zd"];
+/// Ways to devices that other hosts may use too, or that somebody may pull out.
+const NOT_BUILT_IN: [&str; 4] = ["iscsi", "fc", "fcoe", "usb"];
+const NONE: &str =
+    "this host has no free device; one with old data needs: spline disk add DEVICE --wipe";
+
+/// A line of `lsblk`.
+#[derive(Deserialize)]
+struct Listed {
+    name: String,
+    #[serde(rename = "type")]
+    kind: String,
+    model: Option<String>,
+    tran: Option<String>,
+    rm: bool,
+}
+
+#[derive(Serialize)]
+struct FreeDevice {
+    device: String,
+    size_bytes: u64,
+    model: String,
+}
+
+pub(super) async fn list(output: Output) -> anyhow::Result<()> {
+    output.print(&all().await?, |all| describe(all))
+}
+
+pub(super) async fn add_all(args: AddFlags, global: &Global, output: Output) -> anyhow::Result<()> {
+    let mut steps = Steps::on_host(args.dry_run, &global.trust_dir, output)?;
+    let free = all().await?;
+    if !free.is_empty() && !args.yes && !steps.is_dry_run() {
+        confirmation::ensure_can_ask("check spline disk ls --free, and add --yes")?;
+        let question = format!("{}Format these devices?", describe(&free));
+        ensure!(confirmation::confirmed(&question)?, "not confirmed, nothing has changed");
+    }
+
+    let mut added = Vec::new();
+    for FreeDevice { device, .. } in &free {
+        if steps.is_dry_run() {
+            steps.plan(format!("format {device}, and start a chunkserver on it"));
+        } else {
+            let mut one = args.clone();
+            one.path = device.into();
+            let disk = add::add(one, global, &mut steps, output).await;
+            added.push(
+                disk.with_context(|| format!("to go on, first run: spline disk add {device}"))?,
+            );
+        }
+    }
+
+    let text = Vec::from_iter(added.iter().map(|disk| &*disk.text)).join("\n");
+    steps.finish(json!({ "disks": added }), if added.is_empty() { NONE } else { &text })
+}
+
+async fn all() -> anyhow::Result<Vec<FreeDevice>> {
+    #[derive(Deserialize)]
+    struct Listing {
+        blockdevices: Vec<Listed>,
+    }
+
+    ensure!(rustix::process::geteuid().is_root(), "only root may read devices, use sudo");
+    let line = ["lsblk", "--json", "--paths", "--nodeps", "--output=NAME,TYPE,MODEL,TRAN,RM"];
+    let listing = serde_json::from_str::<Listing>(&program::run(&line, LOOK_LIMIT).await?);
+    let listed = listing.context("can not read the output of lsblk")?.blockdevices;
+
+    // A disk with two cables has two names, and only one of them may show that it is in use.
+    let mut probed = Vec::new();
+    for it in listed.into_iter().filter(|it| ["disk", "loop"].contains(&&*it.kind) && is_local(it))
+    {
+        probed.extend(BlockDevice::probe(&it.name).await.ok().map(|device| (device, it.model)));
+    }
+    let has_second_path = |device: &BlockDevice| {
+        probed
+            .iter()
+            .any(|(other, _)| other.path != device.path && device.is_second_path_to(&other.number))
+    };
+
+    let mut free = Vec::new();
+    for (device, model) in &probed {
+        let is_blank = device.contents().is_empty() && device.size.0 >= SIZE_MIN.0;
+        if is_blank && !has_second_path(device) && device.ensure_formattable().await.is_ok() {
+            let model = model.as_deref().unwrap_or_default().trim().to_owned();
+            free.push(FreeDevice { device: device.path.clone(), size_bytes: device.size.0, model });
+        }
+    }
+    Ok(free)
+}
+
+fn is_local(device: &Listed) -> bool {
+    let name = device.name.trim_start_matches("/dev/");
+    let transport = std::fs::read_to_string(format!("/sys/block/{name}/device/transport"));
+    let is_nvme_fabric = transport.is_ok_and(|it| it.trim() != "pcie");
+
+    !device.rm
+        && !is_nvme_fabric
+        && !VIRTUAL.iter().any(|start| device.name.starts_with(start))
+        && device.tran.as_deref().is_none_or(|way| !NOT_BUILT_IN.contains(&way))
+}
+
+fn describe(free: &[FreeDevice]) -> String {
+    if free.is_empty() {
+        return NONE.into();
+    }
+    let row = |it: &FreeDevice| {
+        vec![it.device.clone(), ByteSize(it.size_bytes).to_string(), or_dash(&it.model)]
+    };
+    table(&["device", "size", "model"], &[1], free.iter().map(row))
+}
