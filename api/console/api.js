@@ -11,6 +11,9 @@ const REQUEST_MS = 95000;
 // Longest wait of a change for the polls under way.
 const SETTLE_MS = 1500;
 
+// These answer also while the cluster does not.
+const LEADERLESS = ["/history", "/quorum"];
+
 // "changed" after each change; "logout" when the token no longer counts.
 export const events = new EventTarget();
 
@@ -42,8 +45,8 @@ async function request(method, wanted, query, body) {
     throw Object.assign(new Error("spline-api does not answer; check that it runs, and the network"), { code: "unavailable" });
   }
 
-  if (response.status < 500) lastTrouble = null;
-  if (response.status === 401 && route !== "/session") events.dispatchEvent(new Event("logout"));
+  if (response.status < 500 && !LEADERLESS.includes(route)) lastTrouble = null;
+  if (response.status === 401 && !route.startsWith("/session")) events.dispatchEvent(new Event("logout"));
   if (!response.ok) throw Object.assign(new Error(answer.detail), { code: answer.code });
   return { answer, isNew: response.status === 201, at: steadyNow() - 1000 * Number(response.headers.get("Age")) };
 }

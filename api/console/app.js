@@ -2,14 +2,14 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
-import { change, events, get, trouble, usePoll } from "./api.js";
+import { change, events, get, isOutage, trouble, usePoll } from "./api.js";
 import { Dialogs } from "./dialog.js";
 import { Empty, Page, TokenContext, VolumeHealth, VolumeLink, hasRole, html, isCritical, isEndangered, prose, useNow } from "./widgets.js";
 import { Audit } from "./pages/audit.js";
 import { Backups } from "./pages/backups.js";
 import { Disks } from "./pages/disks.js";
 import { FileSystems } from "./pages/file_systems.js";
-import { Login } from "./pages/login.js";
+import { Login, Waiting } from "./pages/login.js";
 import { Mirrors } from "./pages/mirrors.js";
 import { NvmeExports } from "./pages/nvme.js";
 import { Overview } from "./pages/overview.js";
@@ -20,6 +20,10 @@ import { Tokens } from "./pages/tokens.js";
 import { Trash } from "./pages/trash.js";
 import { Volume } from "./pages/volume.js";
 import { Volumes } from "./pages/volumes.js";
+
+// After so long without an answer about the login, the cluster counts as down.
+const PATIENCE_MS = 4000;
+const RETRY_MS = 2000;
 
 // Address, title, page, and who sees it.
 const PAGES = [
@@ -60,7 +64,7 @@ function Trouble() {
 
 // The Overview has the whole text.
 function CriticalWarnings() {
-  const warnings = usePoll("/status", {}, 6000).data?.warnings.filter(isCritical) ?? [];
+  const warnings = usePoll("/status", {}, 6000).data?.causes.filter((cause) => isCritical(cause) && !cause.muted_ms) ?? [];
   const kinds = [...new Set(warnings.map(({ kind }) => kind.replaceAll("_", " ")))];
   return kinds.length > 0 && html`
     <p class="notice bad" role="status">
@@ -122,13 +126,23 @@ function Frame({ token, hash, logOut }) {
     <//>`;
 }
 
+// What the provider of OpenID Connect has sent the browser back with. It must not stay in the history.
+function takeProviderAnswer() {
+  const query = new URLSearchParams(location.search);
+  if (!query.has("state")) return null;
+  history.replaceState(null, "", location.pathname);
+  return Object.fromEntries(query);
+}
+
 function App() {
   // Without `token` it is not known yet.
   const [{ token, error }, setSession] = useState({});
+  const [{ hasProvider, isDown }, setCluster] = useState({});
   const hash = useHash();
   const refused = (error) => setSession({ token: null, error });
   const logIn = (credentials) => change("POST", "/session", credentials).then(setSession, refused);
   const logOut = () => change("DELETE", "/session").then(() => refused(null), refused);
+  const goToProvider = () => change("POST", "/session/provider").then(({ url }) => location.assign(url), refused);
 
   const code = hash.startsWith("#code=") && hash.slice("#code=".length);
   useEffect(() => {
@@ -138,14 +152,40 @@ function App() {
       logIn({ code });
     }
   }, [code]);
+
+  const isLoggingIn = useRef(Boolean(code));
   useEffect(() => {
-    if (!code) get("/session").then(({ answer }) => setSession(answer), refused);
+    const answer = takeProviderAnswer();
+    isLoggingIn.current ||= Boolean(answer);
+    if (answer?.code) logIn({ provider: { code: answer.code, state: answer.state } });
+    else if (answer) refused(new Error("the provider has refused the login; its log says why"));
     events.addEventListener("logout", () => refused(new Error("the login has ended")));
   }, []);
 
-  if (token === undefined) return null;
-  if (token === null) return html`<${Login} error=${error} logIn=${logIn} />`;
-  return html`<${Frame} token=${token} hash=${hash} logOut=${logOut} />`;
+  // Asks until the cluster answers: for the login of this browser, or for the ways to one.
+  useEffect(() => {
+    if (token || (token === undefined && isLoggingIn.current)) return;
+    let isWanted = true;
+    const patience = setTimeout(() => setCluster({ isDown: true }), PATIENCE_MS);
+    async function ask() {
+      const { answer, failure } = await get("/session").catch((failure) => ({ failure }));
+      if (!isWanted) return;
+      const isDown = failure ? isOutage(failure) : !answer.token && answer.has_provider === null;
+      clearTimeout(patience);
+      setCluster({ hasProvider: answer?.has_provider, isDown });
+      if (isDown) setTimeout(ask, RETRY_MS);
+      else if (token === undefined) setSession(answer ?? { token: null, error: failure });
+    }
+    ask();
+    return () => {
+      isWanted = false;
+      clearTimeout(patience);
+    };
+  }, [token]);
+
+  if (token) return html`<${Frame} token=${token} hash=${hash} logOut=${logOut} />`;
+  if (token === undefined || isDown) return html`<${Waiting} isOutage=${isDown} />`;
+  return html`<${Login} error=${error} logIn=${logIn} goToProvider=${hasProvider && goToProvider} />`;
 }
 
 render(html`<${App} />`, document.body);

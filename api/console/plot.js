@@ -1,13 +1,18 @@
-// Live plots of the load. They begin when the page is opened: Prometheus keeps the history.
+// Plots: the load since the page was opened, and the history that the metadata servers keep.
 
-import { useRef } from "./vendor/hooks.js";
-import { count, duration, latency, rate } from "./format.js";
-import { Card, html } from "./widgets.js";
+import { useRef, useState } from "./vendor/hooks.js";
+import { usePoll } from "./api.js";
+import { bytes, count, duration, latency, rate } from "./format.js";
+import { Card, Empty, html } from "./widgets.js";
 
-// The plots show at first so much time, and at most so much.
+// The live plots show at first so much time, and at most so much.
 const [FIRST_MS, WINDOW_MS] = [10000, 180000];
-// Samples that are further apart are not joined.
+// Live samples that are further apart are not joined.
 const GAP_MS = 7000;
+const MINUTE_MS = 60000;
+// The history has so many samples at most.
+const HISTORY_SAMPLES = 360;
+const PERIODS = { Hour: 60, Day: 1440, Week: 10080 };
 const [WIDTH, HEIGHT] = [300, 70];
 
 const SERIES = [
@@ -15,22 +20,21 @@ const SERIES = [
   ["Throughput", (load) => load.read_bytes_per_second + load.write_bytes_per_second, rate],
   ["Latency", (load) => load.latency_us, latency],
 ];
+const SPACE = ["Space used", (sample) => (sample.usable_bytes === null ? null : sample.used_bytes), bytes];
 
 export const isWaiting = ({ waiting_ms }) => waiting_ms >= 1000;
 
-function Plot({ name, samples, value, format }) {
+// Shows the time `span` before `end`. `calm` is said in place of a peak of 0.
+function Plot({ series: [name, value, format], samples, end, span, gap, calm }) {
   const last = samples.at(-1);
   const known = samples.filter(({ load }) => value(load) !== null);
   const peak = Math.max(0, ...known.map(({ load }) => value(load)));
-  const span = Math.max(FIRST_MS, last.at - samples[0].at);
-  const x = ({ at }) => WIDTH * (1 - (last.at - at) / span);
+  const x = ({ at }) => WIDTH * (1 - (end - at) / span);
   const y = ({ load }) => HEIGHT - 1 - (HEIGHT - 6) * (value(load) / peak || 0);
-
-  const calm = last.load.volumes.some(isWaiting) ? "guests wait" : "idle";
 
   const runs = [];
   known.forEach((sample, at) => {
-    if (!at || sample.at - known[at - 1].at > GAP_MS) runs.push([]);
+    if (!at || sample.at - known[at - 1].at > gap) runs.push([]);
     runs.at(-1).push(sample);
   });
   const line = (run) => `M${run.map((sample) => `${x(sample)} ${y(sample)}`).join("L")}`;
@@ -47,6 +51,8 @@ function Plot({ name, samples, value, format }) {
     </figure>`;
 }
 
+const plots = (all, shared) => html`<div class="plots">${all.map((series) => html`<${Plot} series=${series} ...${shared} />`)}</div>`;
+
 // `poll` is one of /load.
 export function LoadCard({ poll }) {
   const history = useRef([]);
@@ -55,6 +61,29 @@ export function LoadCard({ poll }) {
     history.current = [...recent, { at: poll.at, load: poll.data }];
   }
 
-  const plot = ([name, value, format]) => html`<${Plot} samples=${history.current} ...${{ name, value, format }} />`;
-  return html`<${Card} title="Load" poll=${poll}>${() => html`<div class="plots">${SERIES.map(plot)}</div>`}<//>`;
+  function content({ volumes }) {
+    const [samples, end] = [history.current, history.current.at(-1).at];
+    const calm = volumes.some(isWaiting) ? "guests wait" : "idle";
+    return plots(SERIES, { samples, end, span: Math.max(FIRST_MS, end - samples[0].at), gap: GAP_MS, calm });
+  }
+  return html`<${Card} title="Load" poll=${poll}>${content}<//>`;
+}
+
+export function HistoryCard() {
+  const [minutes, setMinutes] = useState(PERIODS.Day);
+  const poll = usePoll("/history", { minutes }, MINUTE_MS / 2);
+  const buttons = Object.entries(PERIODS).map(([name, period]) => html`
+    <button aria-pressed=${period === minutes} onClick=${() => setMinutes(period)}>${name}</button>`);
+
+  function content({ samples, now_unix_ms }) {
+    if (!samples.length) return html`<${Empty} title="No history yet">The metadata leader adds a sample each minute.<//>`;
+    return plots([...SERIES, SPACE], {
+      samples: samples.map((load) => ({ at: load.unix_ms, load })),
+      end: now_unix_ms,
+      span: minutes * MINUTE_MS,
+      gap: 2.5 * MINUTE_MS * Math.ceil(minutes / HISTORY_SAMPLES),
+      calm: "",
+    });
+  }
+  return html`<${Card} title="History" poll=${poll} actions=${buttons}>${content}<//>`;
 }

@@ -105,7 +105,7 @@ export const Badge = ({ tone = "", children }) => html`<span class="badge ${tone
 const HEALTH_TONES = { healthy: "good", degraded: "warn", last_replica: "bad", unavailable: "bad" };
 
 export const VolumeHealth = ({ volume: { health, loss } }) => html`
-  ${health ? html`<${Badge} tone=${HEALTH_TONES[health]}>${health.replace("_", " ")}<//>` : none}
+  ${health ? !(loss && health === "healthy") && html`<${Badge} tone=${HEALTH_TONES[health]}>${health.replace("_", " ")}<//>` : none}
   ${loss && html` <${Badge} tone="bad">${loss === "lost" ? "data lost" : "data perhaps lost"}<//>`}`;
 
 export const isEndangered = ({ health, loss }) => loss || HEALTH_TONES[health] === "bad";
@@ -126,6 +126,8 @@ export const Meter = ({ parts, label }) => html`
   </div>`;
 
 export const Ago = ({ ms }) => html`<time title=${time(ms)}>${sinceDate(ms)}</time>`;
+
+export const LastBackup = ({ volume }) => (volume.last_backup_unix_ms ? html`<${Ago} ms=${volume.last_backup_unix_ms} />` : none);
 
 export const volumeHash = (name) => `#/volumes/${encodeURIComponent(name)}`;
 

@@ -18,6 +18,7 @@ const FILES: &[(&str, &[u8])] = files![
     "style.css",
     "app.js",
     "api.js",
+    "causes.js",
     "dialog.js",
     "format.js",
     "plot.js",

@@ -20,7 +20,7 @@ const ERRORS: [(&str, &str); 10] = [
 ];
 
 /// Each placeholder of a path, its meaning, and whether it is a number.
-const TARGETS: [(&str, &str, bool); 12] = [
+const TARGETS: [(&str, &str, bool); 13] = [
     ("volume", "The volume's name", false),
     ("snapshot", "`VOLUME@SNAPSHOT`", false),
     ("id", "The id that the volume has in the trash", true),
@@ -33,6 +33,7 @@ const TARGETS: [(&str, &str, bool); 12] = [
     ("host", "The host's name", false),
     ("token", "The token's name", false),
     ("tenant", "The tenant's name", false),
+    ("warning", "The id of a cause in the status, or a kind", false),
 ];
 
 #[derive(OpenApi)]
@@ -85,7 +86,7 @@ fn complete(path: &str, operation: &mut Value) {
     let mut all = vec![json!({
         "name": name, "in": "path", "required": true, "description": meaning, "schema": schema,
     })];
-    if matches!(*name, "volume" | "snapshot" | "prefix") {
+    if matches!(*name, "volume" | "snapshot" | "prefix" | "warning") {
         let meaning = "The name, if the path has `-` in its place";
         all.push(
             json!({ "name": "name", "in": "query", "description": meaning, "schema": schema }),

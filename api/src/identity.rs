@@ -18,12 +18,14 @@ use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How long a check counts, and so how long a removed token may still get cached answers.
 const VALID_FOR: Duration = Duration::from_secs(2);
-/// A token that was not used for so long is forgotten.
-const KEPT_FOR: Duration = Duration::from_mins(1);
+/// A token that was not used for so long is forgotten. It is the time of a login.
+const KEPT_FOR: Duration = Duration::from_hours(12);
+/// After so long without a check's answer, the last check counts for what explains an outage.
+pub(crate) const OUTAGE_AFTER: Duration = Duration::from_secs(2);
 /// Most tokens that are remembered: as many as one call checks.
 const KNOWN_MAX: usize = 2000;
 /// Attempts a second with tokens that are not known, from one address and from all.
@@ -32,7 +34,8 @@ const ATTEMPTS_PER_SECOND: [u32; 2] = [20, 200];
 const ADDRESSES_MAX: usize = 4096;
 
 pub(crate) struct Identities {
-    /// Has the rights of this process, so it must make no call for a client.
+    /// Has the rights of this process, which are those of any user of the host. For a client it
+    /// must make only the calls of [`require_even_in_outage`].
     pub(crate) mds: MdsClient,
     known: Mutex<HashMap<TokenHash, Known>>,
     /// Held during a check of all. Has the last failure, which those who have waited share.
@@ -85,6 +88,30 @@ impl Identities {
         })
     }
 
+    /// As [`Self::identify`]. But without a metadata leader, a token is what it last was.
+    pub(crate) async fn identify_even_in_outage(
+        &self,
+        secret: &ApiToken,
+        from: Ends,
+    ) -> Result<Token, Problem> {
+        let last = || {
+            let known = self.known.lock();
+            let known = known.get(&secret.hash()).filter(|it| it.checked.elapsed() < KEPT_FOR)?;
+            let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+            let has_expired = known.token.expires_unix_ms.is_some_and(|ms| u128::from(ms) < now_ms);
+            (!has_expired).then(|| known.token.clone())
+        };
+
+        let mut checked = std::pin::pin!(self.identify(secret, from));
+        let checked = match tokio::time::timeout(OUTAGE_AFTER, &mut checked).await {
+            Ok(checked) => checked,
+            Err(_) if let Some(token) = last() => return Ok(token),
+            Err(_) => checked.await,
+        };
+        checked
+            .or_else(|problem| last().filter(|_| problem.code == Code::Unavailable).ok_or(problem))
+    }
+
     /// Counts an attempt with a secret that may be guessed.
     pub(crate) fn admit_attempt(&self, from: Ends) -> Result<(), Problem> {
         let (mut attempts, now) = (self.attempts.lock(), Instant::now());
@@ -135,6 +162,15 @@ pub(crate) fn cookie_name(site: Site) -> String {
     format!("spline-{}", site.port)
 }
 
+/// The value of a cookie.
+pub(crate) fn cookie_in<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
+    // Browsers also send the cookies of other programs on the host, which need not be ASCII.
+    let lines = request.headers.get_all("cookie").into_iter();
+    let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    let mut texts = pairs.filter_map(|pair| str::from_utf8(pair).ok());
+    texts.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
 /// The token in the header `Authorization`, or else in the console's cookie.
 pub(crate) fn secret_in(request: &Parts) -> Result<ApiToken, Problem> {
     // Another scheme is meant for a proxy that asks for a password.
@@ -142,14 +178,7 @@ pub(crate) fn secret_in(request: &Parts) -> Result<ApiToken, Problem> {
         let (scheme, token) = value.split_once(' ').unwrap_or((value, ""));
         scheme.eq_ignore_ascii_case("bearer").then_some(token)
     });
-    // Browsers also send the cookies of other programs on the host, which need not be ASCII.
-    let cookie = || {
-        let name = cookie_name(*request.extensions.get()?);
-        let lines = request.headers.get_all("cookie").into_iter();
-        let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let mut texts = pairs.filter_map(|pair| str::from_utf8(pair).ok());
-        texts.find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='))
-    };
+    let cookie = || cookie_in(request, &cookie_name(*request.extensions.get()?));
 
     let none = "send a token from `spline token add` as: Authorization: Bearer TOKEN";
     let secret = bearer.or_else(cookie).ok_or(none.to_owned()).and_then(str::parse);
@@ -169,5 +198,25 @@ pub(crate) async fn require(
 
     head.extensions.insert(token);
     head.extensions.insert(identities.mds.with_token(secret));
+    Ok(next.run(Request::from_parts(head, body)).await)
+}
+
+/// For the routes that need no metadata leader. Without one, no server can check a token, so a
+/// request gets the client of this process, if its token may see the whole cluster.
+pub(crate) async fn require_even_in_outage(
+    State(identities): State<Arc<Identities>>,
+    axum::Extension(ends): axum::Extension<Ends>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (mut head, body) = request.into_parts();
+    let token = identities.identify_even_in_outage(&secret_in(&head)?, ends).await?;
+    if !token.prefix.is_empty() || !token.tenant.is_empty() {
+        let why = "this is about the whole cluster, use a token without a prefix";
+        return Err(Code::Forbidden.because(why));
+    }
+
+    head.extensions.insert(token);
+    head.extensions.insert(identities.mds.clone());
     Ok(next.run(Request::from_parts(head, body)).await)
 }

@@ -87,17 +87,24 @@ impl Api {
 
 fn router(config: &Config, metrics: &metrics::Metrics) -> Router {
     let identities = Arc::new(identity::Identities::new(MdsClient::new(config.mds.clone())));
-    let (open, guarded) = (routes::open(), routes::guarded());
-    let description = description::of(open.get_openapi(), guarded.get_openapi());
+    let (open, guarded, leaderless) = (routes::open(), routes::guarded(), routes::leaderless());
+    let with_token = guarded.get_openapi().clone().merge_from(leaderless.get_openapi().clone());
+    let description = description::of(open.get_openapi(), &with_token);
     let parsed: Arc<serde_json::Value> =
         Arc::new(serde_json::from_str(&description).expect("the description is JSON"));
     let refuse_unread = || from_fn_with_state(Arc::clone(&parsed), unread_parts::refuse);
     let description = console::asset("application/json", description.into());
 
-    Router::from(guarded)
-        .route_layer(from_fn_with_state(Arc::new(cache::Cache::new(metrics)), cache::serve))
-        .route_layer(refuse_unread())
+    let cache = Arc::new(cache::Cache::new(metrics));
+    let cached = |routes: Router| {
+        let shared = from_fn_with_state(Arc::clone(&cache), cache::serve);
+        routes.route_layer(shared).route_layer(refuse_unread())
+    };
+    let last_check = from_fn_with_state(Arc::clone(&identities), identity::require_even_in_outage);
+
+    cached(guarded.into())
         .route_layer(from_fn_with_state(Arc::clone(&identities), identity::require))
+        .merge(cached(leaderless.into()).route_layer(last_check))
         .merge(Router::from(open).route_layer(refuse_unread()).layer(Extension(identities)))
         .route("/openapi.json", description)
         .merge(console::pages())

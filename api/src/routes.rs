@@ -4,6 +4,7 @@
 mod backups;
 mod cluster;
 mod file_systems;
+mod leaderless;
 mod mirrors;
 mod nvme;
 mod pools;
@@ -40,6 +41,11 @@ type Outcome<T> = Result<(StatusCode, Json<T>), Problem>;
 /// The routes that need no token.
 pub(crate) fn open() -> OpenApiRouter {
     OpenApiRouter::new().nest("/api/v1", session::routes())
+}
+
+/// Those that also work without a metadata leader.
+pub(crate) fn leaderless() -> OpenApiRouter {
+    OpenApiRouter::new().nest("/api/v1", leaderless::routes())
 }
 
 /// All others.

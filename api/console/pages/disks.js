@@ -1,15 +1,13 @@
 // A map of the disks by zone and host; the hosts and the metadata servers.
 
 import { change, get, path, usePoll } from "../api.js";
+import { SILENT_MS } from "../causes.js";
 import { Action } from "../dialog.js";
 import { bytes, command, count, duration, left, parseCount } from "../format.js";
 import { Badge, Card, Code, Empty, Meter, Page, Table, html, none, prose } from "../widgets.js";
 
 // The status warns of a disk that is fuller.
 const NEARLY_FULL = 0.85;
-
-// A host that runs reports several times within this time.
-const SILENT_MS = 60000;
 
 // So many metadata servers survive the loss of one.
 const METADATA_HOSTS = 3;
@@ -28,7 +26,7 @@ const drain = (what, name) => ({
 
 const maintain = (what, name) => ({
   title: `Maintain ${name}`,
-  text: "Its leaders move away, and its replicas are not rebuilt for this time. Stop it when it leads nothing, serves no NVMe export, and all copysets are healthy.",
+  text: "Its leaders move away, and its replicas are not rebuilt for this time. Stop it when it leads nothing, serves no NVMe export, and all copysets are healthy. The command below waits for that, and names its guests.",
   fields: [{ name: "minutes", label: "Minutes", value: "30" }],
   command: ({ minutes }) => command("cluster maintain", what, "--for", `${minutes}min`),
   run: ({ minutes }) => mark(what, "maintain", { seconds: 60 * parseCount(minutes) }),
@@ -72,10 +70,12 @@ function Buttons({ what, name, disks }) {
 
 // The worst that is true of a disk, and its tone.
 function condition(disk) {
+  if (disk.failed) return ["failed", "bad"];
   if (disk.health && disk.health !== "ok") return [disk.health.replace("_", " "), disk.health === "hanging_disk" ? "bad" : "warn"];
   if (disk.maintenance_left_ms) return ["maintenance", "info"];
   if (disk.state !== "up") return [disk.state, "bad"];
   if (disk.full) return ["full", "bad"];
+  if (disk.smart === "failing") return ["may fail soon", "warn"];
   if (disk.drain) return [disk.copysets ? "draining" : "drained", "info"];
   return disk.lagging ? ["catching up", "warn"] : ["up", "good"];
 }
@@ -87,11 +87,12 @@ function Disk({ disk }) {
   return html`
     <div class="disk ${tone}" role="group" aria-label="disk ${disk.id}" title=${disk.address}>
       <div class="split">
-        <span><strong>Disk ${disk.id}</strong> <span class="muted">${[disk.class, disk.pool].filter(Boolean).join(", ")}</span></span>
+        <span><strong>Disk ${disk.id}</strong> <span class="muted">${[disk.device, disk.class, disk.pool].filter(Boolean).join(", ")}</span></span>
         <${Badge} tone=${tone}>${state}<//>
       </div>
       ${disk.capacity_bytes > 0 && html`<${Meter} label="${used} used" parts=${[[share, share > NEARLY_FULL ? "full" : "volumes"]]} />`}
       <div class="split"><span>${used}</span><span>leads ${count(disk.leaders)} of ${count(disk.copysets)}</span></div>
+      ${disk.wear_percent !== null && html`<small>${disk.wear_percent} % of its endurance is used</small>`}
       ${disk.drain && disk.copysets > 0 && html`<small>${left(disk.drain)}</small>`}
       ${disk.maintenance_left_ms > 0 && html`<small>${duration(disk.maintenance_left_ms / 1000)} of maintenance left</small>`}
       <${Buttons} what=${disk.id} name="disk ${disk.id}" disks=${[disk]} />
@@ -134,6 +135,7 @@ const HOSTS = [
 ];
 
 const METADATA_SERVERS = [
+  ["Host", (row) => row.host || none],
   ["Address", (row) => row.address],
   ["Role", (row) => html`<${Badge} tone=${row.role === "leader" ? "info" : ""}>${row.role}<//>`],
   ["Behind", (row) => row.behind ?? none, "number"],

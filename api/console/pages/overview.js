@@ -1,24 +1,28 @@
 // The first page: whether guests can write, what needs attention, load and space.
 
-import { usePoll } from "../api.js";
+import { trouble, usePoll } from "../api.js";
+import { Cause, QuorumCard } from "../causes.js";
 import { bytes, count, duration, latency, left, plural, rate } from "../format.js";
-import { LoadCard, isWaiting } from "../plot.js";
-import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isCritical, isStale, none, prose, useNow } from "../widgets.js";
+import { HistoryCard, LoadCard, isWaiting } from "../plot.js";
+import { Badge, Card, Empty, Meter, Page, Table, VolumeLink, html, isCritical, isStale, none, useNow } from "../widgets.js";
 import { isShown } from "./disks.js";
 
-const WRITES = {
-  go_on: ["good", "Guests can write"],
-  refused: ["bad", "Writes that need new space are refused"],
-  wait: ["bad", "Guests' writes wait"],
-};
+// For a metadata server that does not word them.
+const TROUBLED_WRITES = { refused: "writes that need new space are refused", wait: "guests' writes wait" };
+
+function headlineOf({ writes, writes_text }) {
+  if (writes === "go_on") return ["good", "Guests can write"];
+  const text = TROUBLED_WRITES[writes] && (writes_text || TROUBLED_WRITES[writes]);
+  return text && ["bad", text[0].toUpperCase() + text.slice(1)];
+}
 
 function Health({ status, poll }) {
   const isCurrent = !isStale(poll, useNow());
-  const [tone, headline] = (isCurrent && WRITES[status.writes]) || ["warn", "It is not known whether guests can write"];
+  const [tone, headline] = (isCurrent && headlineOf(status)) || ["warn", "It is not known whether guests can write"];
   const isAtRisk = status.warnings.some(isCritical) || status.healthy_copysets < status.copyset_count;
   const servers = status.chunkservers.filter(isShown);
   const up = servers.filter((server) => server.state === "up" && server.health !== "hanging_disk").length;
-  const warnings = [...status.warnings].sort((one, other) => isCritical(other) - isCritical(one));
+  const causes = [...status.causes].sort((one, other) => (one.muted_ms > 0) - (other.muted_ms > 0));
   const figure = (value, name) => html`<div><strong>${value}</strong>${name}</div>`;
 
   return html`
@@ -32,13 +36,10 @@ function Health({ status, poll }) {
       </div>
     </div>
     ${status.rebuild && html`<p class="notice info"><${Badge} tone="info">rebuild<//>${left(status.rebuild)}</p>`}
-    ${warnings.map((warning) => html`<${Warning} warning=${warning} />`)}`;
+    ${causes.map((cause) => html`<${Cause} key=${cause.id} cause=${cause} />`)}`;
 }
 
-function Warning({ warning }) {
-  const tone = isCritical(warning) ? "bad" : "warn";
-  return html`<p class="notice ${tone}"><${Badge} tone=${tone}>${warning.kind.replaceAll("_", " ")}<//>${prose(warning.text)}</p>`;
-}
+const Outage = () => trouble(useNow()) && html`<${QuorumCard} />`;
 
 function Pool({ pool }) {
   const share = (part) => part / pool.usable_bytes;
@@ -84,6 +85,7 @@ export function Overview() {
 
   return html`
     <${Page} title="Overview">
+      <${Outage} />
       <${Card} title="Status" poll=${status}>${(data) => html`<${Health} status=${data} poll=${status} />`}<//>
       <${LoadCard} poll=${load} />
       <div class="columns">
@@ -93,5 +95,6 @@ export function Overview() {
             empty=${html`<${Empty} title="No volume is in use">They appear here when a guest opens them.<//>`} />`}
         <//>
       </div>
+      <${HistoryCard} />
     <//>`;
 }

@@ -5,7 +5,7 @@ import { get, path, useLoader, usePoll } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, count, rate, time } from "../format.js";
 import { LoadCard } from "../plot.js";
-import { Ago, Badge, Card, Empty, Facts, Labels, Page, TokenContext, VolumeHealth, VolumeLink, html, none, prose, useRole } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Facts, Labels, LastBackup, Page, TokenContext, VolumeHealth, VolumeLink, html, none, prose, useRole } from "../widgets.js";
 import { BackupList } from "./backups.js";
 import { FileSystemCards } from "./file_systems.js";
 import { NvmeCard } from "./nvme.js";
@@ -38,6 +38,7 @@ function Details({ volume }) {
     parent && ["Clone of", /[ (]/.test(parent) ? parent : html`<${VolumeLink} name=${parent} />${snapshot && `@${snapshot}`}`],
     volume.rollback && ["Rollback", `to ${volume.rollback.snapshot}, ${volume.rollback.copysets_left} copysets left`],
     volume.moving && ["Move", moveText(volume)],
+    ["Last backup", html`<${LastBackup} volume=${volume} />`],
     ["Created", time(volume.created_unix_ms)],
   ];
   return html`<${Facts} rows=${rows} />`;

@@ -4,15 +4,15 @@ import { useContext, useState } from "../vendor/hooks.js";
 import { usePages } from "../api.js";
 import { Action } from "../dialog.js";
 import { bytes, count } from "../format.js";
-import { Ago, Badge, Card, Empty, Labels, Page, Search, Table, TokenContext, VolumeHealth, VolumeLink, html, none } from "../widgets.js";
+import { Ago, Badge, Card, Empty, Labels, LastBackup, Page, Search, Table, TokenContext, VolumeHealth, VolumeLink, html, none } from "../widgets.js";
 import { create } from "./volume_actions.js";
 
 export const isFileSystem = (volume) => volume.kind === "filesystem";
 
 export function Holder({ session }) {
   if (!session) return none;
-  if (!session.lease_left_ms) return html`<${Badge} tone="warn">${session.gateway}, silent<//>`;
-  return html`<${Badge} tone="good">${session.gateway}<//>`;
+  const [host, isSilent] = [session.gateway.split(":/")[0], !session.lease_left_ms];
+  return html`<span title=${session.gateway}><${Badge} tone=${isSilent ? "warn" : "good"}>${host}${isSilent && ", silent"}<//></span>`;
 }
 
 // The part that a volume has in moves.
@@ -50,6 +50,7 @@ export function Volumes() {
     [sorter("Health", "health"), (row) => html`<${VolumeHealth} volume=${row} />`],
     ["Open on", (row) => html`<${Holder} session=${row.session} />`],
     ["Labels", (row) => html`<${Labels} labels=${row.labels} />`],
+    ["Last backup", (row) => html`<${LastBackup} volume=${row} />`, "number"],
     [sorter("Created", "created"), (row) => html`<${Ago} ms=${row.created_unix_ms} />`, "number"],
   ];
   const filters = html`

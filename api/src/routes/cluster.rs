@@ -2,8 +2,9 @@
 
 use super::{Mds, Page, Paging, Reply};
 use crate::extractors::{Json, Query, Target};
-use crate::problem::Code;
+use crate::problem::{Code, Problem};
 use axum::Extension;
+use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use spline_admin::activity::{Activity, VolumeOrder};
 use spline_admin::audit::{AuditEntry, AuditFilter};
@@ -22,6 +23,7 @@ const COPYSETS_SHOWN: usize = 12;
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(get_status))
+        .routes(routes!(mute_warning, unmute_warning))
         .routes(routes!(get_load))
         .routes(routes!(list_disks))
         .routes(routes!(drain_disks))
@@ -66,6 +68,36 @@ async fn get_status(Extension(mds): Mds, Query(detail): Query<StatusDetail>) -> 
         cluster.copysets.truncate(COPYSETS_SHOWN);
     }
     Ok(Json(Status { cluster, copyset_count, healthy_copysets }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Mute {
+    /// For how long.
+    #[schema(minimum = 1, maximum = 2_592_000, example = 86400)]
+    seconds: u32,
+}
+
+/// Hide a warning from the console and the webhooks, unless it becomes critical
+#[utoipa::path(put, path = "/mutes/{warning}", request_body = Mute,
+    responses((status = 204, description = "Done")))]
+async fn mute_warning(
+    Extension(mds): Mds,
+    Target(id): Target<String>,
+    Json(body): Json<Mute>,
+) -> Result<StatusCode, Problem> {
+    mds.mute(id, body.seconds).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// End a mute
+#[utoipa::path(delete, path = "/mutes/{warning}", responses((status = 204, description = "Done")))]
+async fn unmute_warning(
+    Extension(mds): Mds,
+    Target(id): Target<String>,
+) -> Result<StatusCode, Problem> {
+    mds.unmute(id).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Deserialize, IntoParams)]
