@@ -82,7 +82,7 @@ pub(crate) struct Export {
     #[arg(long, conflicts_with = "read_only")]
     pub(crate) shared: bool,
     /// Take the volume from another gateway, whose writes are refused from then on, and serve it
-    /// even if some of its copysets have no majority
+    /// even if some of its copysets have no quorum
     #[arg(long)]
     pub(crate) force: bool,
     /// User as which the export's process runs once it has opened its sockets (default: the current

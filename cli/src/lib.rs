@@ -58,8 +58,8 @@ pub fn main(build: Build) -> ExitCode {
     let tells_why = tells_why(&cli.command);
     match run(cli, build, output) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<commands::cluster::NotServing>() => {
-            ExitCode::from(commands::cluster::NOT_SERVING)
+        Err(error) if error.is::<ui::exit_status::NotServing>() => {
+            ExitCode::from(ui::exit_status::NOT_SERVING)
         }
         Err(error) => {
             output.fail(&error);

@@ -8,7 +8,6 @@ mod moves;
 pub(crate) mod volumes;
 
 use crate::config::Config;
-use anyhow::Context;
 use latency::{Latency, Requests};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -40,18 +39,16 @@ pub(crate) fn bind_page(listen: SocketAddr) -> anyhow::Result<Option<TcpListener
 }
 
 fn bind_page_unless(is_optional: bool, listen: SocketAddr) -> anyhow::Result<Option<TcpListener>> {
-    match TcpListener::bind(listen) {
+    match spline_process::metrics::listen(listen) {
         Err(error) if is_optional => {
             tracing::warn!(
-                %error,
+                error = %error.root_cause(),
                 metrics_listen = %listen,
                 "metrics page is not available, set metrics_listen to a free address"
             );
             Ok(None)
         }
-        bound => {
-            bound.map(Some).with_context(|| format!("can not listen: metrics_listen={listen}"))
-        }
+        bound => bound.map(Some),
     }
 }
 

@@ -167,7 +167,7 @@ groups:
             spline_warning{kind!~"unavailable|no_copysets|full|nearly_full|last_replica|damaged|differing|down|degraded|old_copy"}
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
-            unless spline_warning{kind=~"split_brain"}
+            unless spline_warning{kind=~"split_brain|maintenance"}
             unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_system_tier|file_server_down|no_file_server"}
           ) == 1
         for: 15m

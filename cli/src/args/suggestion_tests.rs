@@ -14,6 +14,9 @@ const PRODUCT: [&str; 9] =
 const PROSE: [&str; 14] =
     ["a", "and", "as", "for", "has", "in", "is", "it", "may", "of", "on", "or", "to", "with"];
 
+/// Texts from which keys are derived.
+const KEY_PURPOSES: [&str; 2] = ["spline tier", "spline volume key"];
+
 #[test]
 fn the_overview_has_each_command_and_fits_on_a_screen() {
     let groups =
@@ -33,7 +36,8 @@ fn each_command_that_a_message_suggests_exists_with_its_flags() {
     PRODUCT.iter().for_each(|dir| add_sources(&root.join(dir), &mut texts));
 
     let lines = BTreeSet::from_iter(texts.iter().flat_map(|text| suggestions(text)));
-    let refused = Vec::from_iter(lines.iter().filter(|line| is_refused(line)));
+    let is_wrong = |line: &&String| !KEY_PURPOSES.contains(&line.as_str()) && is_refused(line);
+    let refused = Vec::from_iter(lines.iter().filter(is_wrong));
     assert!(lines.len() > 200 && refused.is_empty(), "{} {refused:#?}", lines.len());
 }
 
@@ -69,11 +73,13 @@ fn suggestions(source: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, _) in joined.match_indices("spline ") {
         let before = &joined[..at];
-        let is_name = ["user ", "group ", "-"].iter().any(|it| before.ends_with(it));
+        let is_name = ["user ", "group ", "a ", "install ", "upgrade ", "-"]
+            .iter()
+            .any(|it| before.ends_with(it));
         if is_name || before.ends_with(|it: char| it.is_alphanumeric() || "/._".contains(it)) {
             continue;
         }
-        let rest = joined[at..].split([';', ',', '`', '"', '\\', '\n', '|', ')', '&']).next();
+        let rest = joined[at..].split([';', ',', '`', '"', '\\', '\n', '|', ')', '&', '<']).next();
         let rest = ["  ", ". ", ": ", " spline "]
             .iter()
             .fold(rest.unwrap_or_default(), |text, end| text.split(end).next().unwrap_or_default());

@@ -4,6 +4,7 @@
 
 pub(crate) mod close_open;
 pub(crate) mod disks;
+pub(crate) mod host_loss;
 pub(crate) mod maintenance;
 mod recover;
 mod salvage;
@@ -14,19 +15,10 @@ pub(crate) mod status;
 use crate::mds_connection::Caller;
 use clap::Subcommand;
 
-/// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not
-/// known.
-pub(crate) const NOT_SERVING: u8 = 3;
-
-/// The status was printed, and does not say that guests can write.
-#[derive(Debug, thiserror::Error)]
-#[error("guests' writes wait or are refused, or can not be judged yet")]
-pub(crate) struct NotServing;
-
 /// Executes one command on the cluster.
 ///
 /// # Errors
-/// The metadata server's error, or that it does not answer. [`NotServing`] if the status was
+/// The metadata server's error, or that it does not answer. `NotServing` if the status was
 /// printed and nothing needs to be added.
 pub(crate) async fn run(command: ClusterCommand, caller: &Caller) -> anyhow::Result<()> {
     match command {

@@ -13,6 +13,7 @@ use crate::flags::value;
 use crate::flags::{GatewayAddress, RuntimeDir};
 use crate::ui::exit_status::{HELP, help_with_example};
 use crate::ui::output::Output;
+use crate::ui::shell_quoting::quoted;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use spline_process::config::path;
@@ -22,9 +23,9 @@ use std::path::PathBuf;
 /// Commands on exports.
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExportCommand {
-    /// Make sure that a volume is exported, and print its socket or URI. Under systemd the export is a
-    /// service of its own, which is restarted after a crash. What is left of an earlier guest or
-    /// migration is replaced
+    /// Make sure that a volume is exported, and print its socket or URI. Under systemd the export
+    /// is a service of its own, which is restarted after a crash. What is left of an earlier guest
+    /// or migration is replaced
     #[command(after_help = format!("Examples:\n  \
                                     spline export start disk0 --vhost --at-boot    for QEMU\n  \
                                     spline export start disk0                      NBD\n  \
@@ -159,6 +160,9 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
             let started = start(args, output)?;
             if let Some(qemu) = started.qemu.as_ref().filter(|_| !output.json) {
                 eprint!("{}", qemu.hint());
+            }
+            if let (Some(uri), Some(_), false) = (&started.uri, &started.socket, output.json) {
+                eprintln!("NBD clients take: {}", quoted(uri));
             }
             output.print(&started, |StartReport { socket, uri, .. }| match socket {
                 Some(socket) => socket.display().to_string(),

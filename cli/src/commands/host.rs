@@ -3,10 +3,9 @@
 //! Called by `main`. Must not know generated types or what a certificate contains.
 
 pub(crate) mod invitation;
-pub(crate) mod loss;
 
-use crate::commands::cluster::close_open;
 use crate::commands::cluster::disks::{self, DiskSelector, DrainFlags, MaintainFlags};
+use crate::commands::cluster::{close_open, host_loss};
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::setup::steps::DryRun;
@@ -216,7 +215,7 @@ pub(crate) async fn run(command: HostCommand, caller: &Caller) -> anyhow::Result
         }
         HostCommand::Ls => output.print(&client.hosts().await?, describe),
         HostCommand::Rm { name, lost: true, force, dry_run } => {
-            loss::run(&client, &name, force, DryRun { dry_run }, output).await
+            host_loss::run(&client, &name, force, DryRun { dry_run }, output).await
         }
         HostCommand::Rm { name, force, .. } => {
             let describe = |RemovedHost { removed, chunkservers }: &RemovedHost| {

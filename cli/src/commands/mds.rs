@@ -4,8 +4,8 @@
 
 mod backup_and_loss;
 
-use crate::commands::cluster::NotServing;
 use crate::mds_connection::Caller;
+use crate::ui::exit_status::NotServing;
 use crate::ui::output::{Output, ago, table};
 use crate::ui::wait::Wait;
 use anyhow::ensure;

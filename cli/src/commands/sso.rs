@@ -18,7 +18,7 @@ pub(crate) enum SsoCommand {
                             spline sso set https://id.example.com --client-id spline \\\n    \
                             --secret-file secret --console-url https://host1:6780/ \\\n    \
                             --admin storage-team --viewer staff")]
-    Set(SetFlags),
+    Set(Box<SetFlags>),
     /// Show the provider, without the secret
     #[command(alias = "ls", after_help = "Example:\n  spline sso show")]
     Show,

@@ -465,11 +465,11 @@ mod tests {
         let mut pages = list::Pages::default();
         let text = [&volumes[..1], &volumes[1..], &[]].map(|page| pages.text(page)).concat();
         let expected = "NAME             SIZE   STORED  BLOCK  ON-UNAVAILABLE  OPEN BY  \
-                        SNAPSHOTS  PARENT  POOL  HEALTH   LABELS  KIND\n\
+                        SNAPSHOTS  PARENT  POOL  HEALTH   LABELS  KIND   LAST BACKUP\n\
                         a-longer-name  10 GiB  1.5 MiB   4096  wait            -                \
-                        2  a@b     fast  healthy  -       block\n\
+                        2  a@b     fast  healthy  -       block  -\n\
                         disk0          10 GiB  1.5 MiB   4096  wait            -                \
-                        0  -       fast  healthy  -       block\n";
+                        0  -       fast  healthy  -       block  -\n";
         assert_eq!(text, expected);
     }
 

@@ -278,7 +278,8 @@ impl Client {
     }
 }
 
-/// Puts a setting in the place of its example, or else first: below a table it would belong to that.
+/// Puts a setting in the place of its example, or else first: below a table it would belong to
+/// that.
 fn with_setting(text: &str, key: &str, value: &str) -> String {
     let (line, example) = (setting(key, value), format!("# {key} = "));
     let mut top = text.split_inclusive('\n').take_while(|it| !it.trim_start().starts_with('['));

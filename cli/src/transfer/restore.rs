@@ -12,10 +12,14 @@ use crate::ui::progress::{Interrupt, Progress, ProgressFlags, Unit};
 use anyhow::{Context, bail, ensure};
 use futures_util::TryStreamExt;
 use serde_json::json;
+use spline_admin::snapshots::Snapshot;
 use spline_admin::volumes::{Attributes, SnapshotDisposal, Volume};
 use spline_client::SnapshotReader;
 use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{SnapshotName, VolumeName};
+
+/// How the name of the snapshot with the former content begins.
+const KEPT: &str = "before-restore-";
 
 /// The backup to restore.
 pub(crate) struct Backup<'a> {
@@ -38,9 +42,16 @@ pub(crate) async fn restore_in_place(
     ensure_may_overwrite(&volume)?;
     target::until_free(cluster, name).await?;
 
+    let earlier = cluster.mds.snapshots(Some(name), false).await?;
+    for earlier in earlier.iter().map(Snapshot::full_name).filter(|it| it.contains(KEPT)) {
+        output.warn(&format!(
+            "{earlier} is from an earlier restore; if that was interrupted, it has the volume's last \
+             whole content"
+        ));
+    }
+
     let mut interrupt = Interrupt::catch()?;
-    let kept: SnapshotName =
-        format!("before-restore-{}", unique()).parse().map_err(anyhow::Error::msg)?;
+    let kept: SnapshotName = format!("{KEPT}{}", unique()).parse().map_err(anyhow::Error::msg)?;
     let snapshot = snapshot_of(name, &kept)?;
     let source = open(cluster, backup, name, &volume).await?;
 

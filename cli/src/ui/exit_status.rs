@@ -20,6 +20,15 @@ pub(crate) fn help_with_example(example: &str) -> String {
     format!("Example:\n  {example}\n\n{HELP}")
 }
 
+/// Exit status of `cluster status` if the cluster answers, but guests can not write or this is not
+/// known.
+pub(crate) const NOT_SERVING: u8 = 3;
+
+/// The status was printed, and does not say that guests can write.
+#[derive(Debug, thiserror::Error)]
+#[error("guests' writes wait or are refused, or can not be judged yet")]
+pub(crate) struct NotServing;
+
 /// A refusal with an exit status of its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Refusal {

@@ -195,10 +195,15 @@ impl Installation {
 
         let is_behind = |it: &&Unit| names.contains(&&*it.name) && it.state != Some(State::Current);
         if let Some(unit) = units::all().await?.iter().find(is_behind) {
-            let log = program::last_log_lines(&unit.name).await;
+            let (name, log) = (&unit.name, program::last_log_lines(&unit.name).await);
+            let remedy = match worst {
+                Some(State::Failed) => format!(
+                    "\nif it is to stay down, as for a dead disk, run there: systemctl stop {name}"
+                ),
+                _ => String::new(),
+            };
             anyhow::bail!(
-                "{} does not run the installed build; its log ends with:\n{log}",
-                unit.name
+                "{name} does not run the installed build; its log ends with:\n{log}{remedy}"
             );
         }
         ensure!(ordered.is_ok(), "{} has failed at first; see its log", names.join(" "));

@@ -109,10 +109,11 @@ impl Condition {
     pub(crate) fn writes_text(&self) -> &'static str {
         let has = |kinds: &[Kind]| self.warnings.iter().any(|it| kinds.contains(&it.kind));
         let of_volumes = [Kind::NoCopysets, Kind::Unavailable, Kind::GuestWaits, Kind::Full];
+        let for_space = [Kind::Full, Kind::TenantFull, Kind::FileSystemFull];
         match self.writes {
             Writes::GoOn => "guests' writes go on",
             Writes::Unknown => "whether guests' writes go on is not known yet",
-            Writes::Refused if has(&[Kind::LostData, Kind::MoveInDoubt]) => {
+            Writes::Refused if has(&[Kind::LostData, Kind::MoveInDoubt]) || !has(&for_space) => {
                 "some volumes refuse all writes"
             }
             Writes::Refused => "guests' writes are refused where they need new space",

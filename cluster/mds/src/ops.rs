@@ -18,6 +18,7 @@ pub(crate) mod mirrors;
 pub(crate) mod move_info;
 pub(crate) mod moves;
 pub(crate) mod nvme;
+mod operations_row;
 pub(crate) mod quotas;
 pub(crate) mod recovery;
 pub(crate) mod room;

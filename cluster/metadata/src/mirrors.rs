@@ -135,6 +135,11 @@ impl Mirror {
         self.split.is_some_and(|other| other >= self.generation)
     }
 
+    /// Whether it is a primary whose volumes can not be opened for writing.
+    pub fn refuses_guests(&self) -> bool {
+        self.role == Role::Primary && (self.is_superseded() || self.is_restored())
+    }
+
     fn ensure_running(&self) -> Result<(), Refusal> {
         if self.pause.is_none() && self.split.is_none() {
             return Ok(());

@@ -120,7 +120,9 @@ impl UnheardPools {
 
 /// Whether a volume may have been written after the backup, by a gateway that has not told where.
 fn may_lack_segments(state: &MetaState, volume: &Volume) -> bool {
-    if state.restored().is_some_and(|restored| restored.is_up_to_date) {
+    // A lost host may have got a segment in the last moment.
+    if state.restored().is_some_and(|it| it.is_up_to_date) && volume.writer != Some(Writer::Unheard)
+    {
         return false;
     }
     let is_older =

@@ -10,6 +10,7 @@ use crate::pair::{Arguments, Descriptors, Mount, Role};
 use anyhow::{Context, ensure};
 use clap::Parser;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept_with,
@@ -25,8 +26,10 @@ use std::process::Child;
 use std::time::Duration;
 use std::{env, fs, io};
 
-/// How often both sides look for each other.
+/// How often both sides look for each other while there is an offer.
 pub(crate) const POLL: Duration = Duration::from_millis(20);
+/// How often an idle supervisor looks for children that have ended.
+const IDLE_POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 const COMMAND_LINE_BYTES_MAX: usize = 64 << 10;
 /// How long a supervisor waits for each of the two messages. An offer that is slower is made again.
 const MESSAGE_LIMIT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
@@ -101,21 +104,29 @@ impl Supervisor {
         let dir = &self.pair_dir;
         let unreadable = || format!("can not read the directory: path={}", dir.display());
 
+        // A node may have used up its watches.
+        let changes = watch(dir).ok();
         let mut children = Vec::<Child>::new();
         loop {
             children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
 
+            let mut has_offers = false;
             for entry in fs::read_dir(dir).with_context(unreadable)? {
                 let offer = entry.with_context(unreadable)?.path();
                 if offer.extension() != Some(self.role.word().as_ref()) {
                     continue;
                 }
+                has_offers = true;
                 match self.take(&offer) {
                     Ok(child) => children.extend(child),
                     Err(error) => tracing::warn!(error = format!("{error:#}"), "a mount waits"),
                 }
             }
-            std::thread::sleep(POLL);
+
+            match &changes {
+                Some(changes) if !has_offers => wait_for_change(changes),
+                _ => std::thread::sleep(POLL),
+            }
         }
     }
 
@@ -152,6 +163,19 @@ impl Supervisor {
 fn socket(flags: SocketFlags) -> io::Result<OwnedFd> {
     let flags = flags | SocketFlags::CLOEXEC;
     Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
+}
+
+/// A descriptor that becomes readable when an offer gets its name.
+fn watch(dir: &Path) -> io::Result<OwnedFd> {
+    let changes = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
+    inotify::add_watch(&changes, dir, inotify::WatchFlags::MOVED_TO)?;
+    Ok(changes)
+}
+
+fn wait_for_change(changes: &OwnedFd) {
+    // The directory is read next, whatever has happened.
+    let _ = poll(&mut [PollFd::new(changes, PollFlags::IN)], Some(&IDLE_POLL));
+    while rustix::io::read(changes, &mut [0; 4096]).is_ok() {}
 }
 
 fn wait_for_message(socket: &OwnedFd) -> anyhow::Result<()> {

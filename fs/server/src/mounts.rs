@@ -61,11 +61,14 @@ impl Mounts {
         Self { all, contended_names, marks, fetched, leases, committing, invalidations }
     }
 
-    /// A mount that seems dead, while one at the same place is connected: its host has crashed.
+    /// A mount that seems dead, while a newer one at the same place is connected: its host has
+    /// crashed. Hosts from one image have the same name, so an older one proves nothing.
     pub(crate) fn replaced(&self) -> Option<MountId> {
         let has_successor = |old: &Mount| {
             let mut living = self.all.values().filter(|it| it.is_ready && it.is_connected());
-            living.any(|new| (&new.host, &new.path) == (&old.host, &old.path))
+            living.any(|new| {
+                (&new.host, &new.path) == (&old.host, &old.path) && new.age < old.silence
+            })
         };
         let is_replaced =
             |it: &Mount| !it.is_connected() && it.is_presumed_dead() && has_successor(it);

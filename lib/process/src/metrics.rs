@@ -47,12 +47,34 @@ pub fn serve(listen: SocketAddr, registry: Registry) -> io::Result<Endpoint> {
 }
 
 /// Binds the address in `metrics_listen` of a process, for a later [`serve_on`]. An address that is
-/// in use is reported before the process is ready.
+/// in use is reported before the process is ready. One that the host lacks is served when it
+/// appears, because guests must not wait for a metrics page.
 ///
 /// # Errors
 /// If the address can not be listened on.
 pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).with_context(|| format!("can not listen: metrics_listen={address}"))
+    let bound = match TcpListener::bind(address) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+            tracing::warn!(metrics_listen = %address, "this host does not have the address now");
+            listen_in_advance(address)
+        }
+        bound => bound,
+    };
+    bound.with_context(|| format!("can not listen: metrics_listen={address}"))
+}
+
+fn listen_in_advance(address: SocketAddr) -> io::Result<TcpListener> {
+    use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+    const BACKLOG: i32 = 128;
+
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    // It counts for IPv6 too.
+    sockopt::set_ip_freebind(&socket, true)?;
+    net::bind(&socket, &address)?;
+    net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
 }
 
 /// Like [`serve`], on a socket that is already bound.
@@ -147,6 +169,12 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("answers");
         answer
+    }
+
+    #[test]
+    fn an_address_that_the_host_lacks_does_not_keep_a_process_from_starting() {
+        let bound = listen("203.0.113.7:0".parse().expect("an address")).expect("is bound");
+        assert_eq!(bound.local_addr().expect("has one").ip().to_string(), "203.0.113.7");
     }
 
     #[test]

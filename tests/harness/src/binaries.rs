@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The programs that `make install` installs.
-pub const INSTALLED: [&str; 11] = [
+pub const INSTALLED: [&str; 12] = [
     "spline",
     "spline-mds",
     "spline-chunkserver",
@@ -21,6 +21,7 @@ pub const INSTALLED: [&str; 11] = [
     "spline-fileserver",
     "spline-mount",
     "spline-nbds",
+    "spline-agent",
 ];
 
 static IS_OWN_PROFILE_NEEDED: AtomicBool = AtomicBool::new(false);

@@ -5,7 +5,7 @@ use crate::cluster::START_LIMIT;
 use crate::{Process, http, ports, wait_until};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 /// The key of an element's id in WebDriver.
@@ -26,7 +26,8 @@ impl Browser {
     /// # Errors
     /// If the Debian packages chromium and chromium-driver are missing.
     pub fn start(dir: &Path) -> anyhow::Result<Self> {
-        let address = ports::free(1)?[0];
+        // The driver listens only on loopback, also in a namespace.
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports::free(1)?[0].port()));
         let port = vec![format!("--port={}", address.port()).into()];
         let mut driver = Process::new("chromedriver", "chromedriver".into(), port, dir);
         driver.start().context("install chromium and chromium-driver")?;
@@ -58,6 +59,19 @@ impl Browser {
 
     fn post(&self, path: &str, body: Value) -> anyhow::Result<Value> {
         self.ask(&format!("POST {}{path}", self.session), Some(body))
+    }
+
+    /// Keeps a picture of the page, if `SPLINE_SCREENSHOTS` names a directory.
+    ///
+    /// # Errors
+    /// Those of the driver and of the file.
+    pub fn keep_picture(&self, name: &str) -> anyhow::Result<()> {
+        let Ok(dir) = std::env::var("SPLINE_SCREENSHOTS") else { return Ok(()) };
+        let shot = self.devtools("Page.captureScreenshot", json!({}))?;
+        let (text, picture) = (format!("{dir}/{name}.base64"), format!("{dir}/{name}.png"));
+        std::fs::write(&text, shot["data"].as_str().context("a picture")?)?;
+        let decode = ["-c", "base64 -d \"$0\" >\"$1\" && rm \"$0\"", &text, &picture];
+        crate::Tool::new("sh").args(decode).run().map(drop)
     }
 
     /// Opens an address.

@@ -10,6 +10,7 @@ use std::process::Command;
 #[derive(Debug)]
 pub struct LoopDevice {
     path: String,
+    image: File,
     _open: File,
 }
 
@@ -28,7 +29,16 @@ impl LoopDevice {
         let open = File::open(&path);
         // Takes effect at the last close, so also if the test is killed.
         tool::run(Command::new("losetup").args(["--detach", &path]))?;
-        Ok(Self { path, _open: open? })
+        Ok(Self { path, image: image.into_file(), _open: open? })
+    }
+
+    /// Makes each later request fail, as when a disk dies.
+    ///
+    /// # Errors
+    /// Those of losetup.
+    pub fn fail(&self) -> anyhow::Result<()> {
+        self.image.set_len(0)?;
+        tool::run(Command::new("losetup").args(["--set-capacity", &self.path])).map(drop)
     }
 
     /// Its node.

@@ -95,6 +95,14 @@ impl Namespace {
         ))
     }
 
+    /// Lets no packet in or out any more.
+    ///
+    /// # Errors
+    /// If ip fails.
+    pub fn cut_cable(&self) -> anyhow::Result<()> {
+        self.within(|| crate::Tool::new("ip").args(["link", "set", "eth0", "down"]).run()).map(drop)
+    }
+
     /// Removes the rules of a table, if there are any.
     ///
     /// # Errors

@@ -22,7 +22,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "cluster/mds/src/",
-        "fixtures service node ops storage metrics config condition grpc_status activity clock",
+        "fixtures service node ops storage metrics config condition grpc_status activity history \
+         clock",
     ),
     (
         "cluster/raft/src/",

@@ -38,6 +38,8 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/chunkserver/src/control/recovery/transport.rs",
     "cluster/mds/src/node/peer_client.rs",
     "cluster/mds/src/ops/hosts/key_client.rs",
+    // Its file holds the messages.
+    "cluster/mds/src/history.rs",
     // It relays the messages of two sites' metadata servers.
     "cluster/worker/src/mirrors",
     // Tests that act as the other side of the control plane.
@@ -52,7 +54,8 @@ const GENERATED_TYPES: &[&str] = &[
     "cluster/admin/src/",
     "tests/tidy/",
 ];
-const GENERATED: &[&str] = &["spline_rpc::mds", "spline_rpc::gateway", "spline_rpc::{"];
+const GENERATED: &[&str] =
+    &["spline_rpc::mds", "spline_rpc::gateway", "spline_rpc::agent", "spline_rpc::{"];
 
 /// Names that the chunk store must not use, because it knows neither consensus nor network.
 const NOT_IN_STORE: &[&str] =
@@ -81,6 +84,7 @@ const SIMULATED: &[&str] = &[
 const PAST_THE_SIMULATION: &[&str] = &["rustix", "rdtsc", "rdrand", "asm!", "quanta::"];
 /// Parts of the paths that the simulation does not reach, or where it is refused as by a kernel.
 const NOT_SIMULATED: &[&str] = &[
+    "cluster/agent/",
     "cluster/nvme/",
     "/tests",
     "cluster/disk/src/uring_engine.rs",

@@ -8,8 +8,8 @@ use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::output::{Output, table};
 use crate::ui::shell_quoting::quoted;
-use crate::ui::wait::Wait;
-use anyhow::{Context, bail, ensure};
+use crate::ui::wait::until;
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use spline_admin::MdsClient;
 use spline_admin::disks::{Disk, DiskAction, Disks, StopCheck};
@@ -17,8 +17,6 @@ use spline_admin::states::ServerState;
 use spline_types::ByteSize;
 use std::time::{Duration, Instant};
 
-/// Time between two looks. The schedulers do not run more often.
-const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Least time between two lines of progress.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 /// How long a command waits until a new metadata leader knows the chunkservers: several times the
@@ -161,7 +159,8 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
             (disks, verdict.into())
         }
         Command::Maintain(MaintainFlags { which: DiskSelector { what }, seconds, wait }) => {
-            return maintenance::run(&client, &what, seconds, wait, output).await;
+            let report = maintenance::prepare(&client, &what, seconds, wait).await?;
+            return output.print(&report, |it| human(&it.disks, &it.verdict(&what)));
         }
         Command::Balance { leaders: _, wait } => {
             // A refusal of the first call is final.
@@ -175,22 +174,6 @@ pub(crate) async fn run(command: Command, caller: &Caller) -> anyhow::Result<()>
     };
 
     output.print(&disks, |disks| human(disks, &verdict))
-}
-
-/// Repeats `look` until it succeeds. That also outlasts a change of the metadata leader.
-pub(crate) async fn until<T>(
-    seconds: u32,
-    mut look: impl AsyncFnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let wait = Wait::at_most(Duration::from_secs(seconds.into()));
-    loop {
-        match look().await {
-            Ok(found) => return Ok(found),
-            Err(error) => {
-                ensure!(wait.goes_on_after(ASK_EVERY).await, "{error:#}: waited={seconds}s")
-            }
-        }
-    }
 }
 
 /// The chunkservers that `what` names, once the metadata server knows enough of them for `action`.
@@ -270,7 +253,7 @@ fn left(disks: &Disks) -> Option<String> {
     }
 }
 
-pub(super) fn human(disks: &Disks, verdict: &str) -> String {
+fn human(disks: &Disks, verdict: &str) -> String {
     if disks.chunkservers.is_empty() {
         return format!("{verdict}\n");
     }

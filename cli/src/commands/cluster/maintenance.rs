@@ -2,59 +2,91 @@
 //!
 //! Also called by `spline upgrade`.
 
-use super::disks::{human, until};
-use crate::ui::output::Output;
 use crate::ui::shell_quoting::quoted;
+use crate::ui::wait::until;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use spline_admin::MdsClient;
-use spline_admin::disks::{DiskAction, Disks, StopCheck};
+use spline_admin::disks::{Disk, DiskAction, Disks, StopCheck};
+use spline_admin::metadata_servers::Member;
+use spline_admin::states::MemberRole;
+use std::net::SocketAddr;
 use std::time::Instant;
 
+/// Chunkservers or hosts of which the cluster needs nothing now.
 #[derive(Serialize)]
-struct Report {
+pub(super) struct Maintenance {
     #[serde(flatten)]
-    disks: Disks,
+    pub(super) disks: Disks,
     #[serde(flatten)]
     check: StopCheck,
 }
 
-pub(super) async fn run(
+impl Maintenance {
+    /// What their stop means.
+    pub(super) fn verdict(&self, what: &str) -> String {
+        let StopCheck { notes, outages, .. } = &self.check;
+        let lines = String::from_iter(notes.iter().chain(outages).map(|it| format!("! {it}\n")));
+        let verdict = match outages[..] {
+            [] => "safe to stop",
+            _ => "a stop loses no data, but has the effects above",
+        };
+        let is_host = self.disks.chunkservers.iter().all(|disk| disk.host == what);
+        let noun = if is_host { "host" } else { "cluster" };
+        format!("{lines}{verdict}; afterwards: spline {noun} keep {}", quoted(what))
+    }
+}
+
+/// Checks all roles of the hosts that `what` names, and begins the maintenance of their disks.
+pub(super) async fn prepare(
     client: &MdsClient,
     what: &str,
     seconds: u32,
     wait: u32,
-    output: Output,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Maintenance> {
     let disks = match check(client, what).await? {
         StopCheck { has_disks: true, .. } => maintain(client, what, seconds, wait).await?,
         _ => Disks::default(),
     };
     // A server may have failed during the wait.
-    let report = Report { disks, check: check(client, what).await? };
-
-    output.print(&report, |Report { disks, check }| {
-        let lines = check.notes.iter().chain(&check.outages).map(|line| format!("! {line}\n"));
-        let verdict = match check.outages[..] {
-            [] => "safe to stop",
-            _ => "a stop loses no data, but has the effects above",
-        };
-        let lines = String::from_iter(lines);
-        human(disks, &format!("{lines}{verdict}; afterwards: spline cluster keep {}", quoted(what)))
-    })
+    Ok(Maintenance { disks, check: check(client, what).await? })
 }
 
 async fn check(client: &MdsClient, what: &str) -> anyhow::Result<StopCheck> {
     let check = match client.check_stop(what).await? {
         Some(check) => check,
-        None => {
-            // An older metadata server knows only the disks.
-            let notes = client.members().await?.warnings;
-            StopCheck { outages: notes, has_disks: true, ..StopCheck::default() }
-        }
+        None => check_with_older_build(client, what).await?,
     };
     if let Some(obstacle) = check.obstacles.first() {
         bail!("not safe to stop: {obstacle}");
+    }
+    Ok(check)
+}
+
+/// An older metadata server knows only the disks, so the quorum of the metadata is checked here.
+async fn check_with_older_build(client: &MdsClient, what: &str) -> anyhow::Result<StopCheck> {
+    const REDUNDANT_VOTES: usize = 3;
+    const SILENT_MS: u64 = 3000;
+
+    let ip = |address: &str| address.parse::<SocketAddr>().ok().map(|it| it.ip());
+    let (meant, all) = (client.disks(Some(what), None).await?, client.disks(None, None).await?);
+    let is_meant = |disk: &Disk| meant.chunkservers.iter().any(|it| it.id == disk.id);
+    let is_stopped = |member: &Member| {
+        let mut there = all.chunkservers.iter().filter(|it| ip(&it.address) == ip(&member.address));
+        there.clone().next().is_some() && there.all(is_meant)
+    };
+
+    let mut voters = client.members().await?.members;
+    voters.retain(|member| member.role != MemberRole::Learner);
+    let runs =
+        |it: &Member| it.role == MemberRole::Leader || it.heard_ms.is_some_and(|ms| ms < SILENT_MS);
+    let staying = voters.iter().filter(|it| runs(it) && !is_stopped(it)).count();
+
+    let mut check = StopCheck { has_disks: true, ..StopCheck::default() };
+    if staying * 2 <= voters.len() && voters.iter().any(is_stopped) {
+        let findings =
+            if voters.len() < REDUNDANT_VOTES { &mut check.outages } else { &mut check.obstacles };
+        findings.push("the metadata would have no quorum, see spline mds status".into());
     }
     Ok(check)
 }
@@ -73,7 +105,7 @@ pub(crate) async fn maintain(
         let disks = client.disks(Some(what), Some(marked.elapsed())).await?;
         ensure!(
             disks.dependent == 0 || !lasts(&disks),
-            "{} copysets are still led there, or have no majority elsewhere that is up and caught \
+            "{} copysets are still led there, or have no quorum elsewhere that is up and caught \
              up; see spline cluster status, then try again, or end the maintenance with spline \
              cluster keep {}",
             disks.dependent,

@@ -5,12 +5,13 @@
 
 mod metadata;
 
-use super::disks::{mark_when_known, until};
+use super::disks::mark_when_known;
+use super::host_loss;
 use super::salvage;
-use crate::commands::host::loss;
 use crate::mds_connection::Caller;
 use crate::setup::steps::{DryRun, Steps};
 use crate::ui::output::{WrongUsage, list};
+use crate::ui::wait::until;
 use anyhow::{bail, ensure};
 use serde_json::json;
 use spline_admin::MdsClient;
@@ -65,7 +66,7 @@ pub(super) async fn run(flags: &RecoverFlags, caller: &Caller) -> anyhow::Result
     };
     for host in &hosts {
         match flags.yes {
-            true => drop(loss::remove(&client, host, true, &mut steps).await?),
+            true => drop(host_loss::remove(&client, host, true, &mut steps).await?),
             false => steps.plan(format!("remove {host} from the cluster")),
         }
     }
@@ -99,7 +100,8 @@ async fn ask_for_names(
     })
 }
 
-/// Ends the wait for the hosts' disks, and salvages. A dry run returns the plan, if it can be known.
+/// Ends the wait for the hosts' disks, and salvages. A dry run returns the plan, if it can be
+/// known.
 async fn salvage_hosts(
     client: &MdsClient,
     hosts: &BTreeSet<String>,
@@ -118,7 +120,7 @@ async fn salvage_hosts(
         bail!("chunkserver {id} is up, so {host} is not lost; check the name");
     }
     for host in hosts {
-        loss::ensure_silent(client, host).await?;
+        host_loss::ensure_silent(client, host).await?;
     }
 
     let is_recovering = is_recovering(&status);

@@ -2,9 +2,9 @@
 //!
 //! Called by [`super::run`]. Must not know generated types or how a table is drawn.
 
-use super::NotServing;
 use crate::commands::warning;
 use crate::mds_connection::{self, Caller};
+use crate::ui::exit_status::NotServing;
 use crate::ui::output::{ago, counted, or_dash, table};
 use crate::ui::wait::Wait;
 use anyhow::ensure;

@@ -13,6 +13,9 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use spline_types::ByteSize;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 /// How the names of devices begin that other storage provides, and that may be a guest's.
 const VIRTUAL: [&str; 4] = ["/dev/nbd", "/dev/rbd", "/dev/drbd", "/dev/zd"];
@@ -83,8 +86,7 @@ async fn all() -> anyhow::Result<Vec<FreeDevice>> {
 
     // A disk with two cables has two names, and only one of them may show that it is in use.
     let mut probed = Vec::new();
-    for it in listed.into_iter().filter(|it| ["disk", "loop"].contains(&&*it.kind) && is_local(it))
-    {
+    for it in listed.into_iter().filter(|it| it.kind == "disk" && is_local(it)) {
         probed.extend(BlockDevice::probe(&it.name).await.ok().map(|device| (device, it.model)));
     }
     let has_second_path = |device: &BlockDevice| {
@@ -96,7 +98,11 @@ async fn all() -> anyhow::Result<Vec<FreeDevice>> {
     let mut free = Vec::new();
     for (device, model) in &probed {
         let is_blank = device.contents().is_empty() && device.size.0 >= SIZE_MIN.0;
-        if is_blank && !has_second_path(device) && device.ensure_formattable().await.is_ok() {
+        if is_blank
+            && !has_second_path(device)
+            && !backs_loop_device(device)
+            && device.ensure_formattable().await.is_ok()
+        {
             let model = model.as_deref().unwrap_or_default().trim().to_owned();
             free.push(FreeDevice { device: device.path.clone(), size_bytes: device.size.0, model });
         }
@@ -104,10 +110,28 @@ async fn all() -> anyhow::Result<Vec<FreeDevice>> {
     Ok(free)
 }
 
+/// A device below a loop device has no user that the kernel shows, as in a pod with a raw volume.
+fn backs_loop_device(device: &BlockDevice) -> bool {
+    let number = |path: &str| fs::metadata(path.trim_end()).ok().map(|it| it.rdev());
+    let all = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+    let mut files =
+        all.filter_map(|it| fs::read_to_string(it.path().join("loop/backing_file")).ok());
+    files.any(|file| number(&file).is_some_and(|it| Some(it) == number(&device.path)))
+}
+
+/// Whether each controller of an NVMe namespace is built in. With multipath, `device` is the
+/// subsystem, which lists them.
+fn is_on_pcie(device: &Path) -> bool {
+    let below = fs::read_dir(device).into_iter().flatten().flatten().map(|it| it.path());
+    let transport = |dir: PathBuf| fs::read_to_string(dir.join("transport")).ok();
+    let all = Vec::from_iter(below.chain([device.to_owned()]).filter_map(transport));
+    !all.is_empty() && all.iter().all(|it| it.trim() == "pcie")
+}
+
 fn is_local(device: &Listed) -> bool {
     let name = device.name.trim_start_matches("/dev/");
-    let transport = std::fs::read_to_string(format!("/sys/block/{name}/device/transport"));
-    let is_nvme_fabric = transport.is_ok_and(|it| it.trim() != "pcie");
+    let is_nvme_fabric =
+        name.starts_with("nvme") && !is_on_pcie(&Path::new("/sys/block").join(name).join("device"));
 
     !device.rm
         && !is_nvme_fabric
@@ -123,4 +147,24 @@ fn describe(free: &[FreeDevice]) -> String {
         vec![it.device.clone(), ByteSize(it.size_bytes).to_string(), or_dash(&it.model)]
     };
     table(&["device", "size", "model"], &[1], free.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_is_built_in_only_if_all_its_controllers_are() -> std::io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        assert!(!is_on_pcie(dir.path()));
+        for (controller, transport, is_built_in) in
+            [("nvme0", "pcie\n", true), ("nvme1", "tcp\n", false)]
+        {
+            let controller = dir.path().join(controller);
+            fs::create_dir(&controller)?;
+            fs::write(controller.join("transport"), transport)?;
+            assert_eq!([is_on_pcie(&controller), is_on_pcie(dir.path())], [is_built_in; 2]);
+        }
+        Ok(())
+    }
 }

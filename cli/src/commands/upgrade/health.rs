@@ -1,9 +1,9 @@
 //! What the cluster needs before and after each restart of an upgrade.
 
 use super::hosts::Host;
-use crate::commands::cluster::disks::until;
 use crate::commands::cluster::{maintenance, status};
 use crate::ui::output::Output;
+use crate::ui::wait::until;
 use anyhow::{Context, bail, ensure};
 use spline_admin::MdsClient;
 use spline_admin::disks::DiskAction;
@@ -70,7 +70,10 @@ impl Health {
         let is_maintained = service == Service::Chunkservers && !self.is_forced;
         if is_maintained {
             let spared = maintenance::maintain(&self.client, &what, MAINTENANCE_S, self.limit_s);
-            spared.await.context("if guests may wait meanwhile, add --force")?;
+            if let Err(error) = spared.await {
+                end_maintenance(&self.client, host).await?;
+                return Err(error.context("if guests may wait meanwhile, add --force"));
+            }
         }
 
         host.restart(service).await?;

@@ -1,7 +1,7 @@
 //! The hosts of an upgrade, and the way to their services.
 
-use crate::commands::cluster::disks::until;
 use crate::ui::output::{Output, WrongUsage, list};
+use crate::ui::wait::until;
 use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::agent::AgentClient;

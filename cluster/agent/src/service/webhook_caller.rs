@@ -88,7 +88,7 @@ impl WebhookCaller {
         if self.notifies && !self.webhooks.is_empty() {
             let status = leader.ask(LOOK, pb::cluster::Status, pb::StatusRequest {}).await?.message;
             // A new leader has not heard all servers, and lacks the causes that go on.
-            if status.writes != "unknown" || status.causes.iter().any(is_recovery) {
+            if !status.warnings.iter().any(|warning| warning.kind == "starting") {
                 let causes = Vec::from_iter(status.causes.into_iter().map(cause));
                 self.causes.notifier.observe(&causes, Instant::now());
             }
@@ -132,10 +132,6 @@ impl WebhookCaller {
             }
         }
     }
-}
-
-fn is_recovery(cause: &pb::Cause) -> bool {
-    cause.kind == "recovering"
 }
 
 fn cause(cause: pb::Cause) -> Cause {

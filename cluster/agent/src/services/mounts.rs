@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 
 /// Longest wait for a process of a mount to be replaced, and for the mount to answer.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
+/// A client that can not take a mount over has ended by then, also where this process can not call
+/// it.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +60,9 @@ async fn replace(old: &Process, program: &str) -> anyhow::Result<()> {
 
     let before = partner();
     until_it_answers(&old.dir).await?;
+    if old.role == Role::Holder {
+        tokio::time::sleep(STABLE_AFTER).await;
+    }
     if !pair().iter().any(|it| it.pid == old.pid) {
         return Ok(());
     }

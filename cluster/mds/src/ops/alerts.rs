@@ -5,7 +5,7 @@
 use crate::condition::{Kind, Severity};
 use crate::ops::context::Context;
 use crate::ops::leadership::Leadership;
-use spline_metadata::command::Command;
+use crate::ops::operations_row::log;
 use spline_metadata::command::operations::OperationsCommand;
 use spline_metadata::record::operations::{MUTE_MAX, Mute, Webhook};
 use spline_metadata::refusal::Refusal;
@@ -93,17 +93,6 @@ pub(crate) fn public_part(url: &str) -> Option<String> {
     let host = rest.split(['/', '?', '#', '\\']).next()?.rsplit('@').next()?;
     (!host.is_empty() && host.chars().all(|it| it.is_ascii_graphic()))
         .then(|| format!("{scheme}://{host}/…"))
-}
-
-/// Logs a change of the row of operations. `what` names it in a refusal.
-pub(crate) async fn log(
-    context: &Context,
-    what: &str,
-    command: OperationsCommand,
-) -> Result<(), Refusal> {
-    context.may_decide().await?;
-    context.meta_log.read(|state| state.require_operations(what)).await??;
-    context.meta_log.propose(Command::Operations(command)).await.map(drop)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Called by [`crate::service`]. Must never know: generated types.
 
 use crate::ops::context::Context;
-use crate::ops::{alerts, audit, tokens};
+use crate::ops::{audit, operations_row, tokens};
 use spline_metadata::command::operations::OperationsCommand;
 use spline_metadata::operations::PROVIDER_LOGIN;
 use spline_metadata::record::operations::LoginProvider;
@@ -40,7 +40,7 @@ pub(crate) async fn set_provider(
     context.meta_log.read(|state| state.require_operations("a login provider")).await??;
     registration(&provider).login_url("").await.map_err(refusal)?;
     let command = OperationsCommand::LoginProvider(Some(provider.into()));
-    alerts::log(context, "a login provider", command).await
+    operations_row::log(context, "a login provider", command).await
 }
 
 /// Removes the provider. Returns whether there was one.
@@ -49,7 +49,7 @@ pub(crate) async fn remove_provider(context: &Context) -> Result<bool, Refusal> 
         return Ok(false);
     }
     let command = OperationsCommand::LoginProvider(None);
-    alerts::log(context, "a login provider", command).await.map(|()| true)
+    operations_row::log(context, "a login provider", command).await.map(|()| true)
 }
 
 /// # Errors

@@ -229,7 +229,7 @@ fn schedule(shown: &ScheduleInfo) -> pb::Schedule {
         next_time: row.rule.show(row.due_ms()),
         time_zone: row.rule.zone_name().to_owned(),
         stale: shown.is_stale,
-        of_group: row.of_group,
+        of_group: row.membership.is_some(),
         last_unix_ms: row.last_ms,
         error: row.trouble(),
     }

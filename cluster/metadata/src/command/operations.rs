@@ -41,8 +41,8 @@ pub enum OperationsCommand {
 pub struct Coverage {
     /// The volume.
     pub volume: VolumeId,
-    /// `None`: it makes snapshots.
-    pub store: Option<String>,
+    /// The group that has it.
+    pub group: ScheduleGroup,
     /// The rule.
     #[serde(with = "text")]
     pub rule: Rule,

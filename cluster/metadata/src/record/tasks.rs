@@ -2,6 +2,7 @@
 //! milliseconds since 1970.
 
 use super::is_zero;
+use super::operations::ScheduleGroup;
 use crate::json_encoding::text;
 use crate::schedule_rule::Rule;
 use serde::{Deserialize, Serialize};
@@ -306,9 +307,18 @@ pub struct Schedule {
     pub unpruned: Option<RowId>,
     /// Why that deletion fails.
     pub prune_error: String,
-    /// A group schedule has set it, and may change or remove it. Not before level 7.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub of_group: bool,
+    /// Set if a group schedule has set it, and may change or remove it. Not before level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub membership: Option<Membership>,
+}
+
+/// A volume's part in a group schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The group.
+    pub group: ScheduleGroup,
+    /// The volume's era when it joined. Other rules have made what is older, so that is kept.
+    pub since: Era,
 }
 
 /// Keeps a backup for a restore. The row is there before the pin in the store, so that none is

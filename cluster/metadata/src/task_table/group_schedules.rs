@@ -1,7 +1,8 @@
 //! Group schedules, which are for all volumes with a prefix or with labels.
 //!
 //! A group schedule never runs. The leader gives each of its volumes an ordinary schedule, and
-//! takes that away when the volume no longer matches. A volume's own schedule wins.
+//! takes that away when the volume no longer matches. A volume's own schedule wins. A group deletes
+//! only what it has made itself, so a changed label or name costs no snapshot and no backup.
 
 use super::{ROWS_MAX, Row, ids_where, require_room};
 use crate::MetaState;
@@ -9,7 +10,7 @@ use crate::access::Operation;
 use crate::command::operations::{Coverage, OperationsCommand};
 use crate::record::Volume;
 use crate::record::operations::{GroupSchedule, ScheduleGroup};
-use crate::record::tasks::{RowId, Schedule};
+use crate::record::tasks::{Membership, RowId, Schedule};
 use crate::refusal::Refusal;
 use crate::schedule_rule::Rule;
 use spline_types::ordered::map_of;
@@ -22,7 +23,7 @@ const GROUPS_MAX: usize = 64;
 const CHANGES_MAX: usize = 512;
 
 /// A volume and a store; without a store for snapshots.
-type Slot<'a> = (VolumeId, Option<&'a str>);
+type ScheduleKey<'a> = (VolumeId, Option<&'a str>);
 
 /// How many volumes a group schedule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,7 +54,7 @@ impl ScheduleGroup {
 impl MetaState {
     /// Counts the volumes of a group.
     pub fn count_group(&self, group: &ScheduleGroup) -> GroupCount {
-        let (schedules, mut count) = (self.schedules_by_slot(), GroupCount::default());
+        let (schedules, mut count) = (self.schedules_by_key(), GroupCount::default());
         for volume in group.volumes(self) {
             count.volumes += 1;
             count.uncovered +=
@@ -65,22 +66,26 @@ impl MetaState {
     /// The next command that makes the schedules fit the group schedules, if they do not.
     pub fn group_schedule_step(&self, now_ms: u64) -> Option<OperationsCommand> {
         let groups = &self.operations.group_schedules;
-        if groups.is_empty() && !self.task_table.schedules.values().any(|it| it.of_group) {
+        if groups.is_empty()
+            && !self.task_table.schedules.values().any(|it| it.membership.is_some())
+        {
             return None;
         }
 
-        let mut wanted = BTreeMap::<Slot, (&Volume, &GroupSchedule)>::new();
+        let mut wanted = BTreeMap::<ScheduleKey, (&Volume, &GroupSchedule)>::new();
         for schedule in groups {
             for volume in schedule.group.volumes(self) {
-                let slot = (volume.id, schedule.group.store.as_deref());
-                wanted.entry(slot).or_insert((volume, schedule));
+                let key = (volume.id, schedule.group.store.as_deref());
+                wanted.entry(key).or_insert((volume, schedule));
             }
         }
 
-        let present = self.schedules_by_slot();
+        let present = self.schedules_by_key();
         // A schedule of a volume in the trash rests.
-        let surplus = present.iter().filter(|(slot, (_, row))| {
-            row.of_group && self.volume(row.volume).is_some() && !wanted.contains_key(*slot)
+        let surplus = present.iter().filter(|(key, (_, row))| {
+            row.membership.is_some()
+                && self.volume(row.volume).is_some()
+                && !wanted.contains_key(*key)
         });
         let surplus = surplus.map(|(_, (_, row))| (row.volume, row.store.clone()));
         let surplus = Vec::from_iter(surplus.take(CHANGES_MAX));
@@ -89,11 +94,13 @@ impl MetaState {
         }
 
         let mut room = ROWS_MAX.saturating_sub(present.len());
-        let due = wanted.iter().filter(|(slot, (volume, schedule))| match present.get(*slot) {
+        let due = wanted.iter().filter(|(key, (volume, schedule))| match present.get(*key) {
             _ if !self.may_follow(volume, schedule) => false,
-            Some((id, row)) => {
-                row.of_group && (row.rule != schedule.rule || self.is_stale_schedule(*id))
-            }
+            Some((id, row)) => row.membership.as_ref().is_some_and(|it| {
+                it.group != schedule.group
+                    || row.rule != schedule.rule
+                    || self.is_stale_schedule(*id)
+            }),
             None if room == 0 || self.permit(volume, Operation::Snapshot).is_err() => false,
             None => {
                 room -= 1;
@@ -102,21 +109,21 @@ impl MetaState {
         });
         let due = Vec::from_iter(due.take(CHANGES_MAX).map(|(_, (volume, schedule))| Coverage {
             volume: volume.id,
-            store: schedule.group.store.clone(),
+            group: schedule.group.clone(),
             rule: schedule.rule.clone(),
             next_ms: schedule.rule.next_after(now_ms),
         }));
         (!due.is_empty()).then_some(OperationsCommand::Cover(due))
     }
 
-    /// A new schedule deletes what its rule does not keep. So a rule from restored metadata, which
-    /// may have been changed since, is only for volumes that were made after the restore.
+    /// A rule from restored metadata may have been changed since, so it is only for volumes that
+    /// were made after the restore.
     fn may_follow(&self, volume: &Volume, schedule: &GroupSchedule) -> bool {
         let is_newer = self.restored().is_some_and(|it| volume.id.number() > it.last_volume);
         schedule.history == self.history() || (is_newer && !self.is_missing_in_backup(volume.id))
     }
 
-    fn schedules_by_slot(&self) -> BTreeMap<Slot<'_>, (RowId, &Schedule)> {
+    fn schedules_by_key(&self) -> BTreeMap<ScheduleKey<'_>, (RowId, &Schedule)> {
         let rows = self.task_table.schedules.iter();
         map_of(rows.map(|(id, row)| ((row.volume, row.store.as_deref()), (*id, row))))
     }
@@ -141,24 +148,34 @@ impl MetaState {
     }
 
     pub(crate) fn cover(&mut self, all: Vec<Coverage>) {
-        let present = self.schedules_by_slot();
-        let old_rows = all.iter().map(|it| present.get(&(it.volume, it.store.as_deref())));
-        let old_rows = Vec::from_iter(old_rows.map(|it| it.map(|(id, row)| (*id, row.of_group))));
+        let present = self.schedules_by_key();
+        let old_rows = all.iter().map(|it| present.get(&(it.volume, it.group.store.as_deref())));
+        let old_rows = old_rows.map(|it| it.map(|(id, row)| (*id, row.membership.clone())));
+        let old_rows = Vec::from_iter(old_rows);
 
-        for (Coverage { volume, store, rule, next_ms }, old) in all.into_iter().zip(old_rows) {
+        for (Coverage { volume, group, rule, next_ms }, old) in all.into_iter().zip(old_rows) {
+            let store = group.store.clone();
             let lacks_store = store.as_ref().is_some_and(|it| self.task_table.store(it).is_err());
+            let Some(era) = self.volume(volume).map(|it| it.lineage.era) else { continue };
+            let since = match &old {
+                _ if lacks_store => continue,
+                Some((_, None)) => continue,
+                Some((_, Some(old))) if old.group == group => old.since,
+                _ => era,
+            };
+
+            let membership = Some(Membership { group, since });
             match old {
-                _ if lacks_store || self.volume(volume).is_none() => {}
-                Some((_, false)) => {}
-                Some((id, true)) if !self.is_stale_schedule(id) => {
-                    let change = |row: &mut Schedule| (row.rule, row.next_ms) = (rule, next_ms);
-                    self.task_table.change_schedule(id, change);
+                Some((id, _)) if !self.is_stale_schedule(id) => {
+                    self.task_table.change_schedule(id, |row| {
+                        (row.rule, row.next_ms, row.membership) = (rule, next_ms, membership);
+                    });
                 }
                 _ => {
                     // Only a new row is not stale.
                     old.inspect(|(id, _)| self.task_table.remove(*id));
                     let row = Schedule::new(volume, store, rule, next_ms);
-                    self.add_task_row(Row::Schedule(Schedule { of_group: true, ..row }));
+                    self.add_task_row(Row::Schedule(Schedule { membership, ..row }));
                 }
             }
         }
@@ -166,7 +183,7 @@ impl MetaState {
 
     pub(crate) fn uncover(&mut self, all: &[(VolumeId, Option<String>)]) {
         let is_named = |row: &Schedule| {
-            row.of_group && all.iter().any(|it| it.0 == row.volume && it.1 == row.store)
+            row.membership.is_some() && all.iter().any(|it| it.0 == row.volume && it.1 == row.store)
         };
         for id in ids_where(&self.task_table.schedules, is_named) {
             self.task_table.remove(id);

@@ -8,7 +8,7 @@ use crate::refusal::Refusal;
 use crate::row_key::Key;
 use crate::schedule_rule::Rule;
 use spline_types::ordered::set_of;
-use spline_types::{Level, VolumeId};
+use spline_types::{Era, Level, VolumeId};
 
 /// A cut that fails is tried again after this time, so that the restart of a gateway does not cost
 /// a day's backup.
@@ -28,7 +28,7 @@ impl Schedule {
             error: String::new(),
             unpruned: None,
             prune_error: String::new(),
-            of_group: false,
+            membership: None,
         }
     }
 
@@ -56,7 +56,11 @@ impl TaskTable {
         let rows = self.schedules.iter().filter(|(_, row)| [from, to].contains(&row.volume));
         for (id, volume) in Vec::from_iter(rows.map(|(id, row)| (*id, row.volume))) {
             if volume == from {
-                self.change_schedule(id, |row| (row.volume, row.unpruned) = (to, None));
+                self.change_schedule(id, |row| {
+                    (row.volume, row.unpruned) = (to, None);
+                    // The copy has eras of its own, and neither snapshots nor backups.
+                    row.membership.iter_mut().for_each(|it| it.since = Era::new(0));
+                });
             } else {
                 self.remove(id);
             }
@@ -148,9 +152,9 @@ impl MetaState {
     ) -> Result<(), Refusal> {
         store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
         match self.task_table.schedule_of(volume, store.as_deref()) {
-            Some((_, old)) if old.rule == rule && !old.of_group => {}
+            Some((_, old)) if old.rule == rule && old.membership.is_none() => {}
             Some((id, _)) => self.task_table.change_schedule(id, |old| {
-                (old.rule, old.next_ms, old.of_group) = (rule, next_ms, false);
+                (old.rule, old.next_ms, old.membership) = (rule, next_ms, None);
             }),
             None => {
                 require_room(

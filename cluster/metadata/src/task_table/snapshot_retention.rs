@@ -26,7 +26,8 @@ impl MetaState {
         let era = schedule
             .and_then(|row| self.owner(row.volume))
             .map_or(0, |volume| volume.lineage.era.get());
-        Era::new(era - era % RESTORE_GAP)
+        let joined = self.task_table.schedules.get(&id).and_then(|row| row.membership.as_ref());
+        Era::new(era - era % RESTORE_GAP).max(joined.map_or(Era::new(0), |it| it.since))
     }
 
     /// The command that notes a run, unless the schedule is gone.

@@ -128,6 +128,7 @@ impl Ticker {
             self.uptime += passed;
             for mount in engine.mounts.all.values_mut() {
                 mount.silence += passed;
+                mount.age += passed;
                 mount.send(&ToMount::Heartbeat);
             }
         }

@@ -109,6 +109,8 @@ pub(crate) struct Mount {
     pub(crate) is_shut_out: bool,
     /// Counted only while the server could have heard it.
     pub(crate) silence: Duration,
+    /// For so long this server has known it, counted likewise.
+    pub(crate) age: Duration,
     pub(crate) open_files: u32,
     pub(crate) waiting_locks: u32,
     /// The files whose next unlock it is told of.

@@ -23,7 +23,8 @@ pub fn answer(stream: impl Read + Write, registry: &Registry) -> io::Result<()> 
     answer_with(stream, registry, None)
 }
 
-/// Returns the JSON of `/targets`, from which Prometheus discovers targets; `None` if it is unknown.
+/// Returns the JSON of `/targets`, from which Prometheus discovers targets; `None` if it is
+/// unknown.
 pub type Targets = dyn Fn() -> Option<String> + Send;
 
 /// As [`answer`], and serves `/targets` too.

@@ -12,6 +12,10 @@ const ROLES: [&str; 3] = ["viewer", "operator", "admin"];
 /// one must not reach.
 const RULES: &str = r#"
 get_status            viewer   403 GET /status
+get_history           viewer   403 GET /history
+get_quorum            viewer   403 GET /quorum
+mute_warning          admin    403 PUT /mutes/host_down {"seconds":60}
+unmute_warning        admin    403 DELETE /mutes/host_down
 get_load              viewer   403 GET /load?volume=hidden
 list_disks            viewer   403 GET /disks
 drain_disks           admin    403 POST /disks/99/drain
@@ -153,7 +157,7 @@ fn rules(fixture: &Fixture, is_tenant: bool) -> anyhow::Result<Vec<Rule>> {
 fn ensure_complete(api: &Api, rules: &[Rule]) -> anyhow::Result<()> {
     let description = http::send(api.address, "GET /openapi.json", &[], "")?.json();
     let paths = description["paths"].as_object().context("paths")?.iter();
-    let paths = paths.filter(|(path, _)| *path != "/api/v1/session");
+    let paths = paths.filter(|(path, _)| !path.starts_with("/api/v1/session"));
     let operations = paths.flat_map(|(_, methods)| methods.as_object()).flat_map(|it| it.values());
 
     let described = BTreeSet::from_iter(operations.filter_map(|it| it["operationId"].as_str()));

@@ -77,6 +77,14 @@ fn add_command(command: &str, names: &mut Names) -> Result<()> {
         let first = text.split(' ').next().unwrap_or_default();
         match depth {
             0 if !text.is_empty() => section = text,
+            // `spline` itself lists them in groups.
+            2 if section.starts_with("Commands (") => {
+                let mut group =
+                    text[first.len()..].rsplit(":  ").take(1).flat_map(|it| it.split(','));
+                group.try_for_each(|name| {
+                    add_command(&format!("{command} {}", name.trim()), names)
+                })?
+            }
             2 if section == "Commands:" && first != "help" => {
                 add_command(&format!("{command} {first}"), names)?
             }
@@ -96,6 +104,13 @@ fn add_command(command: &str, names: &mut Names) -> Result<()> {
 fn commands_and_flags_stay() -> Result<()> {
     let mut names = Names::new();
     INSTALLED.iter().try_for_each(|program| add_command(program, &mut names))?;
+
+    // The help hides some spellings of earlier releases.
+    for line in fs::read_to_string(golden_dir().join("commands.txt"))?.lines() {
+        if let Some(command) = line.strip_prefix("command ").filter(|_| !names.contains(line)) {
+            add_command(command, &mut names)?;
+        }
+    }
     ensure_pinned("commands.txt", &names)
 }
 
@@ -150,7 +165,7 @@ fn add_fields(path: &str, value: &Value, names: &mut Names) {
                 let path = format!("{path}.{key}");
                 names.insert(format!("json {path}"));
                 // These come and go.
-                if !matches!(key.as_str(), "labels" | "warnings" | "rebuild" | "drain") {
+                if !matches!(key.as_str(), "labels" | "warnings" | "causes" | "rebuild" | "drain") {
                     add_fields(&path, inner, names);
                 }
             }

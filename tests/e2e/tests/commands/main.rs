@@ -7,3 +7,5 @@ mod file_systems;
 mod interface;
 mod logs;
 mod manual;
+mod operations;
+mod webhooks;

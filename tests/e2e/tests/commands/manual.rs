@@ -81,6 +81,7 @@ fn every_setting_is_described_with_its_default_and_flag() -> anyhow::Result<()> 
         ("spline-fileserver", "spline-fileserver", "worker_config = \"/a\"\n"),
         ("spline-api", "spline-api", ""),
         ("spline-nvme", "spline-nvme", ""),
+        ("spline-agent", "spline-agent", ""),
     ] {
         let section_of = |table: &Table| {
             ["export", "limit", "ceph", "shared_files"]

@@ -3,7 +3,7 @@
 
 use crate::{keep_busy, read};
 use anyhow::{Context, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use spline_harness::cluster::START_LIMIT;
 use spline_harness::nbd::Kind;
 use spline_harness::{Cluster, Process, Shape, ports, wait_until};
@@ -12,25 +12,25 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
+const NEBD: &str = "spline-nebd";
+
 struct Prometheus {
     _process: Process,
     address: SocketAddr,
 }
 
 impl Prometheus {
-    /// Starts on the example configuration, with shorter intervals, and with the targets of every
-    /// job replaced.
+    /// Starts on the example configuration, with shorter intervals. A file with these targets takes
+    /// the place of an agent, which knows only the services of systemd.
     fn start(dir: &Path, targets: &BTreeMap<&str, Vec<String>>) -> anyhow::Result<Self> {
-        let (example, mut config, mut job) = (read("prometheus.yml")?, String::new(), "");
-        for line in example.lines() {
-            job = line.split_once("job_name: ").map_or(job, |(_, name)| name);
-            config += &match line.split_once("targets:") {
-                Some((start, _)) => {
-                    format!("{start}targets: {:?}\n", targets.get(job).context(job.to_owned())?)
-                }
-                None => line.replace("15s", "1s") + "\n",
-            };
-        }
+        let discovered = targets.iter().filter(|(job, _)| **job != NEBD);
+        let groups =
+            discovered.map(|(job, all)| json!({ "targets": all, "labels": { "job": job } }));
+        std::fs::write(dir.join("targets.json"), Value::from_iter(groups).to_string())?;
+        let config = (read("prometheus.yml")?.replace("15s", "1s"))
+            .replace("http_sd_configs", "file_sd_configs")
+            .replace("url: http://host1:9750/targets", "files: [targets.json]")
+            .replace(r#"["host1:9711"]"#, &format!("{:?}", targets.get(NEBD).context(NEBD)?));
         std::fs::write(dir.join("prometheus.yml"), config)?;
         std::fs::write(dir.join("alerts.yml"), read("alerts.yml")?)?;
         let address = ports::free(1)?[0];

@@ -5,11 +5,12 @@ mod actions;
 mod faults;
 mod file_systems;
 mod mirrors;
+mod single_sign_on;
 mod tenants;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use spline_harness::{Api, Browser, Cluster, Tool};
+use spline_harness::{Api, Browser, Cluster};
 
 /// The top of a page, with its buttons.
 const HEADER: &str = "//header[@class='page']";
@@ -93,14 +94,7 @@ impl Console {
                 json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
             self.browser.devtools("Emulation.setEmulatedMedia", features)?;
 
-            if let Ok(dir) = std::env::var("SPLINE_SCREENSHOTS") {
-                let shot = self.browser.devtools("Page.captureScreenshot", json!({}))?;
-                let text = self.cluster.dir().join("picture");
-                std::fs::write(&text, shot["data"].as_str().context("a picture")?)?;
-                let (text, picture) =
-                    (text.to_string_lossy(), format!("{dir}/{name}-{scheme}.png"));
-                Tool::new("sh").args(["-c", "base64 -d \"$0\" >\"$1\"", &text, &picture]).run()?;
-            }
+            self.browser.keep_picture(&format!("{name}-{scheme}"))?;
             let needed = self.browser.run("return document.documentElement.scrollWidth")?;
             ensure!(needed.as_u64() <= Some(width), "{name} needs {needed} pixels of {width}");
         }

@@ -3,17 +3,20 @@
 use crate::setup::program::{self, LOOK_LIMIT};
 use crate::setup::services::{self, MDS};
 use crate::setup::steps::Steps;
-use crate::ui::output::list;
-use crate::ui::progress::Interrupt;
+use crate::ui::output::{ago, list};
 use anyhow::{Context, ensure};
 use spline_admin::metadata_servers::{MdsGroup, Member};
 use spline_admin::states::MemberRole;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::net::TcpStream;
 
 /// Metadata servers greet each other several times in this time.
 const SILENCE_MS: u64 = 10_000;
+/// Of a host's agent, and of its first chunkserver.
+const USUAL_PORTS: [u16; 2] = [6740, 6800];
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 /// It reads and writes all metadata once.
 const RESTORE_LIMIT: Duration = Duration::from_mins(10);
 
@@ -31,16 +34,23 @@ pub(super) async fn restore(
     steps: &mut Steps,
 ) -> anyhow::Result<Vec<String>> {
     let others = survivors_elsewhere(group, lost)?;
-    let is_up_to_date = group.is_up_to_date && !has_run_on;
-    let mut notes = vec![match is_up_to_date {
-        true if steps.is_dry_run() => {
-            "This host has all metadata that it has heard of. If the lost hosts may have gone on \
-             without it, add --ran-on."
-        }
-        true => "The metadata was up to date.",
-        false => "The metadata may lack the last changes, so closed volumes get the verdict unknown.",
+    for member in group.members.iter().filter(|it| lost.contains(&it.host.to_ascii_lowercase())) {
+        ensure_host_is_away(member).await?;
     }
-    .to_owned()];
+    let is_up_to_date = group.is_up_to_date && !has_run_on;
+    let heard_ms = group.members.iter().filter(|it| !is_own(it)).filter_map(|it| it.heard_ms).min();
+    let mut notes = Vec::new();
+    match heard_ms.filter(|_| is_up_to_date) {
+        None => notes.push(
+            "The metadata may lack the last changes, so closed volumes get the verdict unknown."
+                .into(),
+        ),
+        Some(ms) if steps.is_dry_run() => notes.push(format!(
+            "The lost hosts were last heard {}. If they may have gone on after that, add --ran-on.",
+            ago(ms)
+        )),
+        Some(_) => {}
+    }
     if !others.is_empty() {
         let others = list(&others);
         notes.push(format!(
@@ -56,21 +66,65 @@ pub(super) async fn restore(
     line.extend(is_up_to_date.then_some("--up-to-date"));
     program::run(&[&program, "--version"], LOOK_LIMIT).await?;
 
-    // Only the process that is stopped here knows that it is up to date, so Ctrl-C must wait.
-    let _deferred = Interrupt::catch()?;
-    steps.systemctl("stop", &["stop"], MDS).await?;
-    let what = "restore the metadata from this host's own copy".to_owned();
-    let restored = steps.run(what, &line, RESTORE_LIMIT).await;
-    steps.systemctl("start", &["start"], MDS).await?;
-    restored.map(|()| notes)
+    let work = async {
+        // Only the process that is stopped here knows that it is up to date.
+        let _ignored = IgnoredSignals::begin();
+        program::run(&["systemctl", "stop", MDS], RESTORE_LIMIT).await?;
+        let restored = program::run(&line, RESTORE_LIMIT).await;
+        restored.and(program::run(&["systemctl", "start", MDS], RESTORE_LIMIT).await)
+    };
+    let what = "restart this host's metadata server as the only one, with its own copy".to_owned();
+    steps.take(what, work).await?;
+    Ok(notes)
 }
 
-/// Refuses unless the metadata has lost its quorum for good. Returns the other hosts that still have
-/// a metadata server, which must be stopped.
+/// Until this is dropped, Ctrl-C and the end of the terminal reach neither this process nor the
+/// programs that it starts.
+struct IgnoredSignals([libc::sighandler_t; 2]);
+
+impl IgnoredSignals {
+    const ALL: [libc::c_int; 2] = [libc::SIGINT, libc::SIGHUP];
+
+    fn begin() -> Self {
+        // SAFETY: no handler is installed.
+        Self(Self::ALL.map(|signal| unsafe { libc::signal(signal, libc::SIG_IGN) }))
+    }
+}
+
+impl Drop for IgnoredSignals {
+    fn drop(&mut self) {
+        for (signal, before) in Self::ALL.into_iter().zip(self.0) {
+            // SAFETY: this is what the signal had.
+            unsafe { libc::signal(signal, before) };
+        }
+    }
+}
+
+/// Without a leader, only its ports tell that a host still runs, with its disks.
+async fn ensure_host_is_away(Member { host, address, .. }: &Member) -> anyhow::Result<()> {
+    let ip = address.parse::<SocketAddr>()?.ip();
+    for port in USUAL_PORTS {
+        let connected = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect((ip, port))).await;
+        ensure!(
+            !connected.is_ok_and(|stream| stream.is_ok()),
+            "{host} answers at port {port}, so it is not lost; start its metadata server, or if only \
+             its metadata is lost, see the manual's page \"Back up and restore the metadata\""
+        );
+    }
+    Ok(())
+}
+
+/// Refuses unless the metadata has lost its quorum for good. Returns the other hosts that still
+/// have a metadata server, which must be stopped.
 fn survivors_elsewhere(group: &MdsGroup, lost: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
     let is_lost = |it: &&Member| lost.contains(&it.host.to_ascii_lowercase());
     let own = group.members.iter().find(|it| is_own(it));
     let own = own.context("no metadata server leads; run this on a host whose own has survived")?;
+    ensure!(
+        !own.host.is_empty(),
+        "the metadata server is too old for this command; restore it by hand, as the manual's page \
+         \"Back up and restore the metadata\" says, and then repeat this command"
+    );
     ensure!(!is_lost(&own), "this host is among the lost ones; check the names: host={}", own.host);
 
     if let Some(Member { host, .. }) =

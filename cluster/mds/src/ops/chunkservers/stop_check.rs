@@ -70,6 +70,17 @@ impl StopCheck {
             check.outages.push(format!("no other file server runs, so the mounts of {names} wait"));
         }
 
+        // A maintenance moves the exports of a host with disks, and waits for that.
+        let names = set_of(here.iter().map(str::to_owned));
+        let has_disks = state.hosts_by_chunkserver().into_values().any(|host| here.has(host));
+        if !has_disks && context.portals().dependent(state, &names, Instant::now()) > 0 {
+            check.outages.push(
+                "NVMe exports have no other portal that serves; see spline nvme ls, and stop \
+                 spline-nvme there first, which hands them over if it can"
+                    .into(),
+            );
+        }
+
         let open =
             Vec::from_iter(state.volumes().filter(|it| here.has_open(it)).map(|it| &it.name));
         if !open.is_empty() {
@@ -91,7 +102,10 @@ impl StopCheck {
 
         let missing = voters.iter().filter(|it| !stays(it) && !here.runs(it));
         let missing = Vec::from_iter(missing.map(|it| &it.host));
-        if voters.len() >= REDUNDANT_VOTES && !missing.is_empty() {
+        if voters.len() >= REDUNDANT_VOTES && missing.is_empty() {
+            let why = "the metadata would have no quorum: stop these hosts one after the other";
+            self.obstacles.push(why.into());
+        } else if voters.len() >= REDUNDANT_VOTES {
             self.obstacles.push(format!(
                 "the metadata would have no quorum: first start the metadata server on {}, or end \
                  the maintenance there",

@@ -39,8 +39,9 @@ impl Condition {
             for (name, text) in due.take(LINES_MAX) {
                 let warning = self.warn_about(kind, name.to_string(), text);
                 if kind == Kind::MountsSilent {
-                    let effect =
-                        format!("file system {name} hears nothing from some of its mounts");
+                    let effect = format!(
+                        "file system {name} hears nothing from some of its mounts; spline fs info {name} shows their hosts"
+                    );
                     warning.follows_from([Source::SomeHost], effect);
                 }
             }

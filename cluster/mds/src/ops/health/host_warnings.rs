@@ -13,7 +13,7 @@ use crate::ops::soft_state::host_reports::Reports;
 use spline_metadata::record::{Chunkserver, is_majority};
 use spline_rpc::policy_follower::COMMAND;
 use spline_types::ChunkserverId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A host of which nothing is heard.
@@ -151,10 +151,15 @@ impl Condition {
             }
         }
 
-        let is_down = |id: &ChunkserverId| !scene.topology.is_up(*id, scene.now);
-        let (failed, others): (Vec<_>, Vec<_>) = disks
-            .iter()
-            .partition(|(_, (report, ids))| !report.failure.is_empty() && ids.iter().any(is_down));
+        // An admin may have unmounted a disk that is in maintenance.
+        let is_down = |id: &ChunkserverId| {
+            !scene.topology.is_up(*id, scene.now) && scene.maintained_for(*id).is_zero()
+        };
+        let live = BTreeSet::from_iter(agents.live(scene.now).map(|(host, _)| host.as_str()));
+        let (failed, others): (Vec<_>, Vec<_>) =
+            disks.iter().partition(|((host, _), (report, ids))| {
+                !report.failure.is_empty() && ids.iter().any(is_down) && live.contains(host)
+            });
         let title = |host: &str, DiskReport { name, device, .. }: &DiskReport| match &**device {
             "" => format!("{name} of {host}"),
             _ => format!("{name} of {host} ({device})"),
@@ -165,7 +170,7 @@ impl Condition {
             let step = match survey.needs(ids) {
                 true => {
                     "copysets have no quorum without it, so do not empty or replace it; see the \
-                         manual's page \"When disks or hosts are lost\""
+                     manual's page \"When disks or hosts are lost\""
                         .to_owned()
                 }
                 false => format!(

@@ -4,7 +4,7 @@ use super::Scene;
 use super::mirror_info::MirrorInfo;
 use super::phrases::LINES_MAX;
 use crate::condition::Condition;
-use crate::condition::Kind;
+use crate::condition::{Kind, Writes};
 use crate::ops::soft_state::mirror_registry::MirrorRegistry;
 
 impl Condition {
@@ -19,6 +19,10 @@ impl Condition {
                 let text = format!("site {} is not reached: {problem}", site.name);
                 self.warn_about(Kind::SiteUnreached, site.name.to_string(), text);
             }
+        }
+
+        if state.mirrors().iter().any(|it| it.refuses_guests()) {
+            self.writes = self.writes.max(Writes::Refused);
         }
 
         let all = state.mirrors().iter().map(|it| MirrorInfo::of(state, registry, it, now, now_ms));

@@ -45,7 +45,9 @@ impl Condition {
                 let warning =
                     self.warn_about(kind, first.name.to_string(), format!("{text}: {names}"));
                 if kind == Kind::NvmeOnePortal {
-                    let effect = format!("these NVMe exports have no portal to spare: {names}");
+                    let effect = format!(
+                        "these NVMe exports have no portal to spare, see spline nvme ls: {names}"
+                    );
                     warning.follows_from([Source::SomeHost], effect);
                 }
             }

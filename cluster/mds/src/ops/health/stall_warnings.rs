@@ -4,6 +4,7 @@
 //! of themselves.
 
 use super::Scene;
+use super::copyset_survey::Survey;
 use super::phrases::{LINES_MAX, names, span};
 use crate::condition::Kind;
 use crate::condition::causes::Source;
@@ -195,7 +196,7 @@ impl Condition {
 }
 
 /// Warns about chunkservers that are demoted, or that a gateway reaches only through a relay.
-pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
+pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     let Scene { state, topology, now, .. } = *scene;
     let servers = state.chunkservers().filter(|server| !server.gone);
     let mut demoted = Vec::from_iter(
@@ -211,7 +212,8 @@ pub(super) fn warn_of_sick(condition: &mut Condition, scene: &Scene) {
             };
             let text = demotion_text(scene, *id, demotion);
             let warning = condition.warn_about(kind, id.to_string(), text.clone());
-            if kind == Kind::HangingDisk {
+            // If a quorum needs the disk, the other warnings have the safe advice.
+            if kind == Kind::HangingDisk && !survey.needs(&[*id]) {
                 warning.explains([Source::Disk(*id)], text, String::new());
             }
         }

@@ -5,7 +5,9 @@ use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
 use crate::ops::soft_state::worker_registry::WorkerRegistry;
 use spline_metadata::MetaState;
+use spline_metadata::record::operations::ScheduleGroup;
 use spline_metadata::record::tasks::{Attempt, Location, RowId, Stage, Task};
+use spline_metadata::schedule_rule::Rule;
 use spline_metadata::task_table::TaskTable;
 use spline_types::Level;
 use std::net::SocketAddr;
@@ -106,19 +108,22 @@ impl Condition {
     fn warn_of_stale_schedules(&mut self, state: &MetaState) {
         let stale =
             state.task_table().schedules.iter().filter(|(id, _)| state.is_stale_schedule(**id));
-        let lines = stale.filter_map(|(id, row)| {
-            let (volume, rule) = (&state.volume(row.volume)?.name, &row.rule);
-            let command = match &row.store {
-                Some(store) => format!("spline backup schedule {volume} --to {store} {rule}"),
-                None => format!("spline snapshot schedule {volume} {rule}"),
-            };
-            let text = format!(
-                "a schedule of {volume} comes from a copy of the metadata, so it deletes nothing \
-                 from before the restore; if its rule is still right, set it again: {command}"
-            );
-            Some((id, text))
+        let own = stale.filter(|(_, row)| row.membership.is_none()).filter_map(|(id, row)| {
+            let volume = state.volume(row.volume)?.name.to_string();
+            let what = format!("a schedule of {volume}");
+            Some((id.to_string(), stale_text(&what, &volume, row.store.as_deref(), &row.rule)))
         });
-        self.warn_of_some(Kind::ScheduleStale, lines);
+
+        let groups = state.operations().group_schedules.iter();
+        let groups = groups.filter(|it| it.history != state.history()).map(|it| {
+            let ScheduleGroup { prefix, selectors, store } = &it.group;
+            let mut flags = Vec::from_iter(selectors.iter().map(|it| format!("--label '{it}'")));
+            flags.extend((!prefix.is_empty()).then(|| format!("--prefix '{prefix}'")));
+            let flags = if flags.is_empty() { "--all".to_owned() } else { flags.join(" ") };
+            let text = stale_text("a group schedule", &flags, store.as_deref(), &it.rule);
+            (format!("{flags} {}", store.as_deref().unwrap_or_default()), text)
+        });
+        self.warn_of_some(Kind::ScheduleStale, groups.chain(own));
     }
 
     /// Adds what stands still, before it has failed often enough for [`Self::warn_of_tasks`].
@@ -256,4 +261,15 @@ fn differences(store: &Location, worker_registry: &WorkerRegistry, now: Instant)
 fn named(workers: &[SocketAddr]) -> String {
     let first = Vec::from_iter(workers.iter().take(WORKERS_NAMED).map(SocketAddr::to_string));
     and_more(&first.join(", "), workers.len() - first.len())
+}
+
+fn stale_text(what: &str, volumes: &str, store: Option<&str>, rule: &Rule) -> String {
+    let command = match store {
+        Some(store) => format!("spline backup schedule {volumes} --to {store} {rule}"),
+        None => format!("spline snapshot schedule {volumes} {rule}"),
+    };
+    format!(
+        "{what} comes from a copy of the metadata, so it deletes nothing from before the restore; \
+         if its rule is still right, set it again: {command}"
+    )
 }

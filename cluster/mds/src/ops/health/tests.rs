@@ -173,7 +173,7 @@ fn no_rebuild_is_promised_that_has_no_place() {
     lab.create_copysets(&[[1, 2, 3]; 2]);
     let later = lab.start + DOWN_AFTER;
     lab.hear_all(&[1, 2, 4], later);
-    lab.says(later, "start what is down, or add a disk in another zone: no chunkserver could");
+    lab.says(later, "start what is down, or add a disk in a zone that lacks a replica: no");
 
     let much_later = later + Duration::from_hours(1);
     lab.hear_all(&[1, 2, 4], much_later);
@@ -184,7 +184,7 @@ fn no_rebuild_is_promised_that_has_no_place() {
     let class = Some("ssd".parse().expect("a class"));
     let set = PoolCommand::Set { pool: pool.id, name: pool.name, class, replicas: None };
     lab.state.apply(&Command::Pools(set)).expect("applied");
-    lab.says(much_later, "add a disk of class ssd in another zone");
+    lab.says(much_later, "add a disk of class ssd in a zone that lacks");
 }
 
 #[test]

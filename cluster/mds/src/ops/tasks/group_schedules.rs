@@ -3,7 +3,7 @@
 use super::Tasks;
 use super::schedules::checked;
 use crate::clock::unix_ms;
-use crate::ops::alerts;
+use crate::ops::operations_row;
 use spline_metadata::MetaState;
 use spline_metadata::command::operations::OperationsCommand;
 use spline_metadata::record::operations::{GroupSchedule, ScheduleGroup};
@@ -32,7 +32,7 @@ impl Tasks {
                 *store = self.writable_store(store).await?.name;
             }
             let command = OperationsCommand::GroupSchedule(group.clone(), rule);
-            alerts::log(&self.context, WHAT, command).await?;
+            operations_row::log(&self.context, WHAT, command).await?;
         } else {
             self.unschedule_group(&group).await?;
         }
@@ -55,7 +55,8 @@ impl Tasks {
         }
 
         for group in meant {
-            alerts::log(&self.context, WHAT, OperationsCommand::GroupUnschedule(group)).await?;
+            operations_row::log(&self.context, WHAT, OperationsCommand::GroupUnschedule(group))
+                .await?;
         }
         Ok(())
     }
@@ -86,7 +87,7 @@ impl Tasks {
         for _ in 0..STEPS_MAX {
             let step = self.context.meta_log.peek(|state| state.group_schedule_step(unix_ms()));
             let Some(command) = step else { break };
-            alerts::log(&self.context, WHAT, command).await?;
+            operations_row::log(&self.context, WHAT, command).await?;
         }
         Ok(())
     }

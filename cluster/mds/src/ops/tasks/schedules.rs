@@ -86,7 +86,7 @@ impl Tasks {
             let store = Some(self.store(store).await?.name);
             meant.retain(|schedule| schedule.row.store == store);
         }
-        if meant.iter().any(|schedule| schedule.row.of_group) {
+        if meant.iter().any(|schedule| schedule.row.membership.is_some()) {
             return Err(Refusal::precondition(format!(
                 "a group schedule covers this volume, and would set it again; change the volume's \
                  labels, give it a rule of its own, or turn the group schedule off: name={name}"
@@ -190,10 +190,9 @@ impl Tasks {
 
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
+            let row = row().await?;
             let from = self.context.meta_log.peek(|state| state.deletable_from(id));
-            for backup in
-                row().await?.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default()
-            {
+            for backup in row.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
                 audit::unasked(

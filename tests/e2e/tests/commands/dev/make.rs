@@ -87,6 +87,7 @@ fn a_home_that_the_shell_has_not_filled_in_is_refused() -> anyhow::Result<()> {
         "spline-fileserver",
         "spline-mount",
         "spline-nbds",
+        "spline-agent",
     ] {
         std::fs::write(dir.path().join(name), "")?;
         std::fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(0o755))?;

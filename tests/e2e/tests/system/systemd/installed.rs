@@ -87,6 +87,7 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
         ("spline-fileserver", "fileserver.toml"),
         ("spline-api", "api.toml"),
         ("spline-nvme", "nvme.toml"),
+        ("spline-agent", "agent.toml"),
         ("spline-chunkserver", "chunkserver/disk0.toml.example"),
         ("spline-nebd", "nebd/guest0.toml.example"),
     ] {

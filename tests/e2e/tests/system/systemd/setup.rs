@@ -1,17 +1,21 @@
 //! `init`, `join --start`, `disk` and `doctor` on three hosts, as the README has them.
 
+mod console;
+mod faults;
+mod file_disk;
 mod file_systems;
 mod hosts;
 mod lost_hosts;
 mod mistakes;
 mod reconnecting_disk;
+mod rolling_upgrade;
 
 use super::host::{self, LIMIT};
 use super::load::Load;
 use anyhow::{Context, ensure};
 use hosts::{Host, Hosts, Interruptions};
 use reconnecting_disk::ReconnectingDisk;
-use spline_harness::{ensure_contains, wait_until};
+use spline_harness::{ensure_contains, http, wait_until};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Instant;
@@ -124,6 +128,28 @@ fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
     first.sh("spline export stop disk0 && test -z \"$(find /etc -name '*disk0.nbd*')\"").map(drop)
 }
 
+/// Prometheus finds each service at one address, and the metadata is copied each day.
+fn defaults_protect(host: &Host) -> anyhow::Result<()> {
+    let get = |address: &str, path: &str| {
+        let line = format!("GET {path}");
+        host.network.within(|| http::send(address.parse()?, &line, &[], ""))
+    };
+    let targets = wait_until("six services on each host, and the console", LIMIT, || {
+        let listed = get("192.0.2.12:9750", "/targets")?.json();
+        ensure!(listed.as_array().map(Vec::len) == Some(3 * 6 + 1), "{listed}");
+        Ok(Some(listed))
+    })?;
+    for target in targets.as_array().into_iter().flatten() {
+        let page = get(target["targets"][0].as_str().context("an address")?, "/metrics")?;
+        ensure!(page.text.contains("spline_"), "{target}");
+    }
+
+    host.sh("systemctl is-active spline-mds-backup.timer && systemctl start spline-mds-backup")?;
+    host.sh("test -s /var/lib/spline/mds-backups/metadata-*Z.key")?;
+    ensure!(host.sh("stat --format %a /etc/spline/worker.toml")? == "600\n");
+    Ok(())
+}
+
 /// The API has no key, and its token's rights reach the leader on any host.
 fn use_api(host: &Host) -> anyhow::Result<()> {
     let token = host.sh("spline token add test --role admin")?;
@@ -147,6 +173,7 @@ fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> an
     mistakes::before_init(&hosts.all[0])?;
     follow_readme(&hosts, Interruptions::None, || mistakes::before_disks(&hosts))?;
     mistakes::afterwards(&hosts)?;
+    defaults_protect(&hosts.all[1])?;
     take_disks_back(&hosts)?;
     reboot_all_under_load(&mut hosts)?;
     mistakes::export_without_volume(&hosts.all[0])?;
@@ -179,6 +206,24 @@ mod soak {
         let hosts = Hosts::boot(3)?;
         follow_readme(&hosts, Interruptions::None, || Ok(()))?;
         file_systems::share_upgrade_and_reboot(hosts)
+    }
+
+    #[test]
+    fn one_command_upgrades_all_hosts_and_stops_at_a_broken_package() -> anyhow::Result<()> {
+        let hosts = Hosts::boot(3)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        rolling_upgrade::under_load(&hosts)?;
+        hosts.finish();
+        Ok(())
+    }
+
+    #[test]
+    fn a_failed_disk_and_a_dead_host_are_one_cause_each() -> anyhow::Result<()> {
+        let mut hosts = Hosts::boot(3)?;
+        follow_readme(&hosts, Interruptions::None, || Ok(()))?;
+        faults::under_load(&mut hosts)?;
+        hosts.finish();
+        Ok(())
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use super::*;
 use spline_metadata::RESTORE_GAP;
+use spline_metadata::command::operations::OperationsCommand::{GroupSchedule, GroupUnschedule};
+use spline_metadata::record::operations::ScheduleGroup;
 use spline_types::Era;
 
 impl Lab {
@@ -108,4 +110,37 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
             String::from_utf8(Command::TaskTable(change.into(), 9).encode(Level::WORKERS)).unwrap();
         assert_eq!(written, format!(r#"{{"v":7,"command":{{"agenda":[{golden},9]}}}}"#));
     }
+}
+
+#[test]
+fn a_group_deletes_nothing_that_another_rule_has_made() {
+    let mut lab = Lab::new();
+    lab.apply(Command::RaiseLevel { level: Level::OPERATIONS, force: true }).unwrap();
+    let group =
+        |prefix: &str| ScheduleGroup { prefix: prefix.into(), selectors: vec![], store: None };
+    let set = |prefix, rule: &str| GroupSchedule(group(prefix), rule.parse().unwrap());
+    let follow = |lab: &mut Lab, change| {
+        lab.apply(Command::Operations(change)).unwrap();
+        while let Some(step) = lab.state.group_schedule_step(lab.now) {
+            lab.apply(Command::Operations(step)).unwrap();
+        }
+        lab.state.task_table().schedule_of(VOLUME, None).unwrap().0
+    };
+
+    follow(&mut lab, set("v", "every 1h keep 9"));
+    let schedule = follow(&mut lab, set("", "every 1h keep 1"));
+    let old = ["auto1", "auto2", "auto3"].map(|name| lab.cut(VOLUME, name));
+    assert_eq!(lab.run(schedule), old, "the older group wins");
+
+    let schedule = follow(&mut lab, set("v", "every 1h keep 2"));
+    assert_eq!(lab.run(schedule), old[1..], "a group's new rule counts for what it has made");
+
+    let schedule = follow(&mut lab, GroupUnschedule(group("v")));
+    let new = ["auto4", "auto5"].map(|name| lab.cut(VOLUME, name));
+    assert_eq!(lab.run(schedule), [old[1], old[2], new[1]]);
+
+    lab.apply(Command::Restore { now_ms: HOUR }).unwrap();
+    assert_eq!(lab.warnings(false), "schedule_stale");
+    follow(&mut lab, set("", "every 1h keep 1"));
+    assert_eq!(lab.warnings(false), "");
 }

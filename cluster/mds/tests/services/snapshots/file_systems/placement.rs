@@ -37,7 +37,7 @@ async fn a_silent_or_leaving_server_is_deposed_and_a_restarted_one_is_not() {
 
     drop(first);
     let new = second.open(&lab, Serving).await;
-    assert!(lab.warns("file_server_down", FIRST).await);
+    assert!(lab.warns("file_server_down", FIRST.split(':').next().unwrap()).await);
     let first = Server::spawn(&lab, FIRST, vec![old.clone()]);
     assert_eq!(first.orders().await, []);
     for assignment in [old.assignment, new.assignment] {

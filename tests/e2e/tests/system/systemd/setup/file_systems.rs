@@ -1,7 +1,8 @@
-//! The README's file system on three hosts, with the manual's lines for `/etc/fstab` and upgrades.
+//! The README's file system on three hosts, with the manual's line for `/etc/fstab`.
 
 use super::super::host::{self, LIMIT};
 use super::hosts::{Host, Hosts};
+use super::rolling_upgrade;
 use anyhow::{Context, ensure};
 use spline_harness::wait_until;
 use std::sync::mpsc;
@@ -24,8 +25,8 @@ pub(super) fn share_upgrade_and_reboot(mut hosts: Hosts) -> anyhow::Result<()> {
         host.sh("mkdir /mnt/shared && systemctl daemon-reload && mount /mnt/shared")?;
     }
 
-    let upgrade = [line_of(GUIDE, "systemctl restart")?, line_of(GUIDE, "pkill")?].join("\n");
     for host in &hosts.all {
+        let upgrade = format!("{}\nspline upgrade --this-host", rolling_upgrade::INSTALL);
         host.sh(&format!("exec 3>>/mnt/shared/hosts\n{upgrade}\ncat /etc/hostname >&3"))?;
     }
     hosts.all[0].sh("sync /mnt/shared/hosts")?;

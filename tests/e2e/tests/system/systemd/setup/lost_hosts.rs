@@ -1,24 +1,28 @@
-//! Two of three hosts are destroyed under fio, and the steps of "When disks or hosts are lost" end
-//! with a healthy cluster on new ones. Each step must be named by a message before it.
+//! Two of three hosts are destroyed under fio, and `spline cluster recover` leads
+//! to a healthy cluster on new ones. Each step must be named by a message before it.
 
 use super::super::host::LIMIT;
+use super::console::Console;
 use super::hosts::{self, Host, Hosts};
+use super::rolling_upgrade::load_in_mount;
 use anyhow::{Context, ensure};
 use spline_harness::wait_until;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::Instant;
 
 const FIO: &str = "--name=try --ioengine=nbd --rw=randwrite --bs=16k --iodepth=8 --size=256M \
                    --io_size=4M --verify=crc32c --randrepeat=0 --verify_state_save=0";
-/// A salvage waits for a minute of silence.
-const SILENCE_LIMIT: Duration = Duration::from_mins(3);
 
 /// `hosts` are the README's cluster, and two more.
 pub(super) fn lose_and_replace_two(hosts: &mut Hosts) -> anyhow::Result<()> {
-    let fio = Fio::start(&hosts.all[0])?;
+    let first = &hosts.all[0];
+    first.sh("seq 99999 >/tmp/a && truncate -s 1M /tmp/a && spline volume load /tmp/a cold")?;
+    first.sh("spline volume create unwritten 1G && spline fs create shared 2G")?;
+    let (console, mut mount) = (Console::open(first)?, load_in_mount(first, "mount")?);
+    let fio = Fio::start(first)?;
     fio.wait_for_round()?;
     // From then on, the first host has every acknowledged write.
     hosts.all[1].machine.power_off()?;
@@ -26,10 +30,15 @@ pub(super) fn lose_and_replace_two(hosts: &mut Hosts) -> anyhow::Result<()> {
     hosts.all[2].machine.power_off()?;
 
     let [first, _, _, new @ ..] = &hosts.all[..] else { anyhow::bail!("five hosts") };
-    restore_metadata(first)?;
-    salvage(first)?;
+    let outage = ["No news from the cluster", "spline cluster recover", "silent", "Space used"];
+    console.shows(first, "overview", &outage, "two-lost-hosts")?;
+    recover(first)?;
     fio.wait_for_round()?;
+    mount.wait_for_beats(3)?;
+    console.shows(first, "overview", &["Guests can write"], "recovered")?;
+
     replace_hosts(first, new)?;
+    mount.finish()?;
     fio.finish()
 }
 
@@ -91,36 +100,26 @@ fn run(host: &Host, command: &str) -> anyhow::Result<String> {
     Ok(said)
 }
 
-fn restore_metadata(host: &Host) -> anyhow::Result<()> {
+fn recover(host: &Host) -> anyhow::Result<()> {
+    const COMMAND: &str = "spline cluster recover host2 host3";
     wait_for_advice(host, "spline status", "spline mds status")?;
-    wait_for_advice(host, "spline mds status", "spline-mds restore")?;
+    wait_for_advice(host, "spline mds status", "spline cluster recover")?;
+    wait_for_advice(host, "spline cluster recover", COMMAND)?;
+    host.refuses("spline cluster recover host2 --yes", "needs no restore")?;
+    host.refuses("spline cluster recover host1 host2 --yes", "this host is among")?;
+    host.unchanged(|| wait_for_advice(host, COMMAND, &format!("{COMMAND} --yes")))?;
 
-    host.sh("systemctl stop spline-mds")?;
-    let restore = "spline-mds --config /etc/spline/mds.toml restore /var/lib/spline/mds";
-    run(host, &format!("runuser -u spline -- {restore}"))?;
-    host.sh("systemctl start spline-mds")?;
-
-    wait_for_advice(host, "spline status", "spline mds accept-loss")?;
-    wait_for_advice(host, "spline mds accept-loss", "--yes")?;
-    run(host, "spline mds accept-loss --yes").map(drop)
-}
-
-fn salvage(host: &Host) -> anyhow::Result<()> {
-    let status = wait_for_advice(host, "spline status", "spline cluster salvage ")?;
-    let advice = status.lines().find_map(|line| line.get(line.find("spline cluster salvage ")?..));
-    let command = advice.unwrap_or_default();
-
-    let plan = wait_until("the plan", SILENCE_LIMIT, || run(host, command).map(Some))?;
-    ensure!(plan.contains("disk0   intact") && plan.contains(&format!("{command} --yes")));
-    run(host, &format!("{command} --yes")).map(drop)
+    let begun = Instant::now();
+    let said = run(host, &format!("{COMMAND} --yes"))?;
+    println!("the recovery took {:.1?}", begun.elapsed());
+    ensure!(said.contains("intact") && !said.contains("unknown") && !said.contains("not intact"));
+    run(host, &format!("{COMMAND} --yes"))?;
+    host.sh("spline volume save cold /tmp/b && cmp /tmp/a /tmp/b")?;
+    host.sh("spline export start unwritten").map(drop)
 }
 
 fn replace_hosts(first: &Host, new: &[Host]) -> anyhow::Result<()> {
-    wait_for_advice(first, "spline status", "add a disk in another zone")?;
-    for lost in ["host2", "host3"] {
-        run(first, &format!("spline host rm {lost} --lost"))?;
-    }
-
+    wait_for_advice(first, "spline status", "in a zone that lacks a replica")?;
     let invitations = run(first, "spline host add host4 host5 --start")?;
     for (host, name) in new.iter().zip(["host4", "host5"]) {
         run(host, hosts::invitation(&invitations, name)?)?;

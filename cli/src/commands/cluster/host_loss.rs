@@ -2,7 +2,7 @@
 //!
 //! Repeated after the rebuild, it takes the disks off the list.
 
-use crate::commands::cluster::disks::{look_when_known, mark_when_known};
+use super::disks::{look_when_known, mark_when_known};
 use crate::commands::mds;
 use crate::setup::steps::{DryRun, Steps};
 use crate::ui::exit_status::if_found;
@@ -30,7 +30,7 @@ pub(crate) struct SilentHost {
     members: Vec<Member>,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     client: &MdsClient,
     name: &str,
     force: bool,
