@@ -44,7 +44,7 @@ async fn status(client: &MdsClient, output: Output) -> anyhow::Result<()> {
     let group = client.members().await?;
     output.print(&group, |group| {
         table(
-            &["id", "role", "address", "behind", "heard", "build"],
+            &["id", "role", "address", "behind", "heard", "build", "host"],
             &[0, 3, 4],
             group.members.iter().map(row),
         ) + &warnings(group)
@@ -86,6 +86,7 @@ fn row(member: &Member) -> Vec<String> {
         cell(member.behind.map(|behind| behind.to_string())),
         cell(member.heard_ms.map(ago)),
         member.version.clone(),
+        member.host.clone(),
     ]
 }
 

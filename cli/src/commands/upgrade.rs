@@ -82,7 +82,9 @@ pub(crate) async fn run(flags: UpgradeFlags, caller: &Caller) -> anyhow::Result<
     if let Some(health) = health.as_ref().filter(|_| !restarts.is_empty()) {
         let leader = health.begin(steps.is_dry_run(), output).await?;
         // The metadata then changes its leader only once.
-        restarts.sort_by_key(|it| (it.service, leader.iter().any(|ip| it.host.has(ip))));
+        let leads =
+            |it: &Restart| it.service == Service::Mds && leader.iter().any(|ip| it.host.has(ip));
+        restarts.sort_by_key(|it| (it.service, leads(it)));
     }
 
     let count = restarts.len();

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
@@ -25,7 +25,7 @@ const MOUNT_DIR: &str = "/var/lib/spline/chunkserver";
 const MOUNT_UNIT: &str = "/etc/systemd/system/var-lib-spline-chunkserver-";
 const SMART_EVERY: Duration = Duration::from_mins(10);
 /// As long as the kernel waits for a request to a disk.
-const READ_LIMIT: Duration = Duration::from_secs(30);
+const IO_LIMIT: Duration = Duration::from_secs(30);
 
 /// The disk of one chunkserver.
 #[derive(Debug)]
@@ -51,6 +51,11 @@ impl<T: Clone> Probe<T> {
         Self { running: Some(first), begun: Instant::now(), result: None }
     }
 
+    /// Whether its last look has ended long ago, and nobody has asked for the result.
+    fn is_abandoned(&self) -> bool {
+        self.begun.elapsed() > IO_LIMIT && self.running.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
     fn poll(&mut self, every: Duration, start: impl Fn() -> JoinHandle<Option<T>>) -> Option<T> {
         if let Some(ended) = self.running.take_if(|task| task.is_finished()) {
             self.result = ended.now_or_never().and_then(Result::ok).flatten();
@@ -62,11 +67,13 @@ impl<T: Clone> Probe<T> {
     }
 }
 
-/// The probes, by device.
+/// The probes.
 #[derive(Default)]
 pub(crate) struct DiskWatch {
+    /// By device.
     smart: BTreeMap<String, Probe<Smart>>,
-    reads: BTreeMap<String, Probe<String>>,
+    /// By disk, while one of its chunkservers does not run.
+    io: BTreeMap<String, Probe<String>>,
 }
 
 impl DiskWatch {
@@ -77,9 +84,10 @@ impl DiskWatch {
         let disks = Vec::from_iter(chunkservers.filter_map(|unit| self.disk(unit, &mounts)));
 
         // Another disk may get the name of a device.
-        let is_used = |device: &String| disks.iter().any(|disk| disk.device == *device);
-        self.smart.retain(|device, _| is_used(device));
-        self.reads.retain(|device, _| is_used(device));
+        self.smart.retain(|device, _| disks.iter().any(|disk| disk.device == *device));
+        self.io.retain(|name, probe| {
+            disks.iter().any(|disk| disk.name == *name) && !probe.is_abandoned()
+        });
         disks
     }
 
@@ -96,7 +104,7 @@ impl DiskWatch {
         let failure = match mount {
             _ if matches!(unit.state, Some(State::Current | State::Outdated)) => None,
             None => has_unit.then(|| "it is not mounted".to_owned()),
-            Some(mount) => device.as_ref().and_then(|it| self.read(it)).or_else(|| {
+            Some(mount) => self.try_io(&name, device.as_deref(), &config.data_dir).or_else(|| {
                 mount.is_read_only.then(|| "its file system has become read-only".to_owned())
             }),
         };
@@ -109,16 +117,25 @@ impl DiskWatch {
         Some(Disk { address: config.address()?, name, device, failure, smart })
     }
 
-    /// Why a device can not be read.
-    fn read(&mut self, device: &str) -> Option<String> {
+    /// Why a disk takes no requests.
+    fn try_io(&mut self, name: &str, device: Option<&str>, data_dir: &Path) -> Option<String> {
         let start = || {
-            let device = device.to_owned();
-            tokio::task::spawn_blocking(move || read_failure(Path::new(&device)))
+            let (device, dir) = (device.map(PathBuf::from), data_dir.to_owned());
+            let try_both =
+                move || device.and_then(|it| read_failure(&it)).or_else(|| sync_failure(&dir));
+            tokio::task::spawn_blocking(try_both)
         };
-        let probe = self.reads.entry(device.to_owned()).or_insert_with(|| Probe::new(start()));
+        let probe = self.io.entry(name.to_owned()).or_insert_with(|| Probe::new(start()));
         let failure = probe.poll(Duration::ZERO, start);
-        if probe.begun.elapsed() > READ_LIMIT { Some("it does not answer".into()) } else { failure }
+        if probe.begun.elapsed() > IO_LIMIT { Some("it does not answer".into()) } else { failure }
     }
+}
+
+/// A file system that has given up may still be listed as writable.
+fn sync_failure(dir: &Path) -> Option<String> {
+    let error = std::fs::File::open(dir).and_then(|dir| dir.sync_all()).err()?;
+    let faults = [libc::EIO, libc::EROFS, libc::EUCLEAN, libc::EBADMSG];
+    faults.contains(&error.raw_os_error()?).then(|| format!("its file system says: {error}"))
 }
 
 fn read_failure(device: &Path) -> Option<String> {

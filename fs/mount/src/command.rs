@@ -384,3 +384,21 @@ fn wait_for_answer(dir: PathBuf) -> anyhow::Result<()> {
         .recv_timeout(FIRST_ANSWER_LIMIT)
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fstab_has_the_name_that_mount_took_for_a_symbolic_link() -> anyhow::Result<()> {
+        // Unit tests run in the directory of the crate, where this name is a path too.
+        let (resolved, dir) = (fs::canonicalize("src/../tests")?, Path::new("/mnt/shared"));
+        let resolved = resolved.to_str().context("a path")?;
+
+        let fstab = "# a comment\nsrc/../tests /mnt/shared spline _netdev 0 0\n";
+        assert_eq!(as_typed(resolved, dir, fstab), "src/../tests");
+        assert_eq!(as_typed(resolved, Path::new("/mnt/other"), fstab), "tests");
+        assert_eq!(as_typed("shared", dir, fstab), "shared");
+        Ok(())
+    }
+}

@@ -2,6 +2,7 @@
 //! element.
 
 use crate::cluster::START_LIMIT;
+use crate::network::Namespace;
 use crate::{Process, http, ports, wait_until};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -16,6 +17,8 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 pub struct Browser {
     _driver: Process,
     address: SocketAddr,
+    /// Where `address` is.
+    network: Namespace,
     /// The path of its session.
     session: String,
 }
@@ -32,7 +35,8 @@ impl Browser {
         let mut driver = Process::new("chromedriver", "chromedriver".into(), port, dir);
         driver.start().context("install chromium and chromium-driver")?;
 
-        let mut browser = Self { _driver: driver, address, session: String::new() };
+        let network = Namespace::of_this_thread()?;
+        let mut browser = Self { _driver: driver, address, network, session: String::new() };
         wait_until("ChromeDriver", START_LIMIT, || browser.ask("GET /status", None).map(Some))?;
         let flags = format!(
             "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-sync \
@@ -174,6 +178,8 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // Chromium would outlive a driver that is killed.
-        let _ = self.ask(&format!("DELETE {}", self.session), None);
+        let end = || self.ask(&format!("DELETE {}", self.session), None);
+        // Only root can enter a namespace, and others have never left theirs.
+        let _ = self.network.within(end).or_else(|_| end());
     }
 }

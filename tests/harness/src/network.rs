@@ -50,12 +50,17 @@ impl Namespace {
         new.configured()
     }
 
+    /// The namespace that this thread is in.
+    pub(crate) fn of_this_thread() -> anyhow::Result<Self> {
+        Ok(Self { file: File::open(OF_THIS_THREAD)?, address: ADDRESS.get() })
+    }
+
     /// Runs `work` with this thread in the namespace.
     ///
     /// # Errors
     /// Those of `work`, and of the system.
     pub fn within<T>(&self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let before = Self { file: File::open(OF_THIS_THREAD)?, address: ADDRESS.get() };
+        let before = Self::of_this_thread()?;
         self.enter()?;
         let outcome = work();
         before.enter()?;

@@ -31,6 +31,7 @@ fn the_general_options_of_mount_are_understood() -> anyhow::Result<()> {
     assert_eq!(options.contexts, [label, "rootcontext=a:b:c"]);
     assert_eq!(Vec::from_iter(options.flag_names()), ["nosymfollow"]);
 
+    assert_eq!(Options::parse(r#"path="/a,b""#, false)?.path.to_string(), "/a,b");
     assert!(Options::parse(r#"log=/a"b,ro"#, false)?.is_read_only());
     for wrong in ["context", "context=", r#"context="""#, r#"context="a,ro"#] {
         assert!(Options::parse(wrong, true).is_err(), "{wrong}");
@@ -60,6 +61,8 @@ fn exit_codes_and_names_are_those_of_mount() -> anyhow::Result<()> {
         ("shared /proc/none -N /dev/null", 32, "can not enter the mount namespace"),
         ("shared /dev/null", 32, "not a directory"),
         ("serve /proc/none", 32, "can not mount serve on"),
+        ("192.0.2.1:6700:/shared /proc/none", 1, "write only the name, shared,"),
+        ("shared:/home /proc/none", 1, "the option path=/home"),
         ("/home /proc/none", 32, "can not mount home on"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_spline-mount"));

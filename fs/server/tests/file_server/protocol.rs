@@ -90,3 +90,39 @@ async fn a_mount_that_breaks_the_protocol_loses_only_its_connection() {
     drop(hold);
     assert_eq!(good.query(Query::Lookup(link("a"))).await, made);
 }
+
+mod soak {
+    use super::*;
+    use spline_files::{Hello, MountId};
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_dead_mount_is_evicted_when_its_host_has_mounted_there_again() {
+        let server = Server::format(SIZE).await;
+        let mount = async |id, path: &str| {
+            let hello = Hello { host: "web1".into(), path: path.into(), ..hello(id) };
+            let (peer, _) = server.greet(hello).await;
+            peer.send(&ToServer::Replayed);
+            peer
+        };
+        let mut operator = server.connect(spline_fileserver::Rights::Mds).await;
+        let mut mounts = async || {
+            operator.send(&ToServer::Info);
+            let Some(ToMount::Info(info)) = operator.next().await else { panic!("no info") };
+            info.mounts
+        };
+        let pause = || tokio::time::sleep(Duration::from_millis(200));
+
+        drop((mount(1, "/mnt/other").await, mount(2, "/mnt/shared").await));
+        while mounts().await.iter().any(|it| it.silent_seconds < 2) {
+            pause().await;
+        }
+        let mut again = mount(3, "/mnt/shared").await;
+        while mounts().await.len() == 3 {
+            again.query(Query::Lookup(link("a"))).await.unwrap_err();
+            pause().await;
+        }
+        let left = Vec::from_iter(mounts().await.iter().map(|it| it.id));
+        assert_eq!(left, [MountId(1), MountId(3)]);
+    }
+}

@@ -205,7 +205,12 @@ fn rebuild_outlook(scene: &Scene, survey: &Survey, speeds: &Speeds) -> String {
                 span(scene.config.rebuild_after.saturating_sub(silence))
             ),
             None if down.is_empty() => "see the other warnings".to_owned(),
-            None => format!("{} down for maintenance; start it when the work is done", are(&down)),
+            None => {
+                let hosts = scene.state.hosts_by_chunkserver();
+                let hosts = BTreeSet::from_iter(down.iter().filter_map(|id| hosts.get(id)));
+                let (which, hosts) = (are(&down), named(&Vec::from_iter(hosts)));
+                format!("{which} down for maintenance on {hosts}; start it when the work is done")
+            }
         };
     };
     match speeds.time_for(Goal::Rebuild, bytes) {

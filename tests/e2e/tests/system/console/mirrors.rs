@@ -32,5 +32,9 @@ fn a_mirror_shows_its_point_and_a_split_brain() -> anyhow::Result<()> {
     other.spline(&["mirror", "promote", "shop", "--force"])?;
     console.reads("both sides are primary")?;
     console.look("mirrors")?;
+
+    // This side is superseded, so guests can not write here.
+    let status = console.cluster.command(&["cluster", "status"])?.output()?;
+    assert_eq!(status.status.code(), Some(3), "{}", String::from_utf8_lossy(&status.stdout));
     console.log_has_only(&[])
 }

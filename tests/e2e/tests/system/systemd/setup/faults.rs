@@ -49,8 +49,13 @@ fn only_cause(host: &Host, kind: &str) -> anyhow::Result<Value> {
         ensure!(causes[0]["kind"] == kind && causes[1].is_null(), "{causes:#}");
         Ok(Some(causes[0].clone()))
     })?;
-    println!("{}", host.sh("spline status")?);
+    println!("{}", status(host)?);
     Ok(cause)
+}
+
+/// It exits with 3 while a gateway with open volumes is silent, because its guests may wait.
+fn status(host: &Host) -> anyhow::Result<String> {
+    host.sh("spline status || [ $? = 3 ]")
 }
 
 fn refuse_to_end_the_metadata_quorum(hosts: &Hosts) -> anyhow::Result<()> {
@@ -123,7 +128,7 @@ fn lose_a_host(first: &Host, console: &Console) -> anyhow::Result<()> {
     only_cause(first, "host_down")?;
 
     first.sh("spline warning mute host_down:host3 --for 1h")?;
-    ensure!(!first.sh("spline status")?.contains("host3 is down"));
+    ensure!(!status(first)?.contains("host3 is down"));
 
     let step = down["next_step"].as_str().and_then(|text| text.get(text.find("spline ")?..));
     let step = step.context("a command")?;
