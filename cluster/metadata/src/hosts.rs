@@ -213,6 +213,11 @@ impl Register {
         self.owners.get(&id.get()).map(|name| name.as_str())
     }
 
+    /// Whether a host of this name was removed, and has not been invited since.
+    pub fn is_removed(&self, name: &HostName) -> bool {
+        self.hosts.get(name).is_some_and(HostRow::is_removed)
+    }
+
     /// The lowest generation that is accepted of a host.
     pub fn lowest(&self, name: &HostName) -> Generation {
         self.hosts.get(name).map(|row| row.lowest).or(self.lowest_unlisted).unwrap_or_default()

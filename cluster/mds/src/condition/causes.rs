@@ -18,6 +18,8 @@ pub(crate) enum Source {
     Host(String),
     /// For a warning that can not tell the host.
     SomeHost,
+    /// A chunkserver that could take the replicas of lost ones.
+    Replacement,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

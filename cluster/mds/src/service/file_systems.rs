@@ -240,6 +240,7 @@ async fn poll(
     let reports = asked.reports.iter().map(|it| (VolumeId::new(it.volume_id), report(it)));
     let heartbeat = Heartbeat {
         version: legible(asked.version),
+        host: origin.host.as_ref().map(|host| host.name.clone()),
         is_first: asked.known_version == 0,
         is_leaving: asked.leaving,
         may_use_stores: origin.host.as_ref().is_none_or(|host| {

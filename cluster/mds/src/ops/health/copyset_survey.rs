@@ -299,6 +299,12 @@ impl Survey {
         all
     }
 
+    /// Whether all members that take no part were declared lost, so that no other warning is their
+    /// cause.
+    pub(super) fn lacks_only_lost_disks(&self) -> bool {
+        self.troubled.keys().filter(|it| **it != Trouble::Behind).eq([&Trouble::Gone])
+    }
+
     /// The chunkservers on which some replica has this trouble.
     pub(super) fn with(&self, trouble: Trouble) -> BTreeSet<ChunkserverId> {
         self.troubled.get(&trouble).cloned().unwrap_or_default()

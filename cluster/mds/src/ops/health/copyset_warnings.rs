@@ -7,6 +7,7 @@ use super::phrases::{LINES_MAX, NAMED_MAX, are, have, span};
 use super::rebuild_estimate::{Goal, Speeds};
 use super::volumes_at_risk::volumes_in;
 use super::{Scene, is_trial};
+use crate::condition::causes::Source;
 use crate::condition::{Condition, Writes};
 use crate::condition::{Kind, named};
 use spline_metadata::MetaState;
@@ -111,9 +112,13 @@ pub(super) fn warn_of_replicas(
             None if survey.is_rebuilding => format!("{have}: {outlook}"),
             None => have.clone(),
         };
+        let sources = match survey.lacks_only_lost_disks() {
+            true => vec![Source::Replacement],
+            false => survey.absent_in(is_short),
+        };
         condition
             .warn(Writes::GoOn, Kind::Degraded, format!("{have}: {outlook}"))
-            .follows_from(survey.absent_in(is_short), effect);
+            .follows_from(sources, effect);
     }
 
     let behind = survey
@@ -262,7 +267,12 @@ fn pools_without_place(scene: &Scene, survey: &Survey) -> Vec<PoolId> {
 pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &Survey) {
     for obstacle in scene.topology.obstacles().iter().take(LINES_MAX) {
         let warning = condition.warn(Writes::GoOn, Kind::NoPlace, obstacle.clone());
-        if obstacle.contains("be rebuilt") {
+        if !obstacle.contains("be rebuilt") {
+            continue;
+        }
+        if survey.lacks_only_lost_disks() {
+            warning.explains([Source::Replacement], obstacle.clone(), String::new());
+        } else {
             let absent = survey.absent_in(|health| health.living < health.members.len());
             warning.follows_from(absent, obstacle.clone());
         }

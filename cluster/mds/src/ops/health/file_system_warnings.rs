@@ -50,7 +50,9 @@ impl Condition {
             self.writes = self.writes.max(Writes::Refused);
         }
 
-        let down = placements.servers.down().filter(|address| !is_removed(state, address));
+        let is_removed = |host| state.register().is_removed(host);
+        let down = placements.servers.down();
+        let down = down.filter(|address| !placements.servers.host(address).is_some_and(is_removed));
         let down = Vec::from_iter(down.map(|address| match address.parse::<SocketAddr>() {
             Ok(address) => name_at(state, address.ip()),
             Err(_) => address.to_owned(),
@@ -69,14 +71,6 @@ impl Condition {
             );
         }
     }
-}
-
-/// Whether a file server's address is only that of a host that was removed.
-fn is_removed(state: &MetaState, address: &str) -> bool {
-    let Ok(address) = address.parse::<SocketAddr>() else { return false };
-    let mut rows =
-        state.register().hosts.values().filter(|it| it.addresses.contains(&address.ip()));
-    rows.clone().next().is_some() && rows.all(|row| row.is_removed())
 }
 
 fn is_full(status: &FileSystemStatus) -> bool {

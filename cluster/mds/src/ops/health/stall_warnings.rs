@@ -181,12 +181,15 @@ impl Condition {
             } else {
                 String::new()
             };
+            let host = host_of_gateway(gateway);
+            let remedy = match host.parse().is_ok_and(|it| state.register().is_removed(&it)) {
+                true => "its host was removed, so start its guests elsewhere",
+                false => "if guests run on its host, check that it runs and reaches the cluster",
+            };
             let text = format!(
-                "gateway {gateway} has been silent for {}, with volume {first}{more} open: if \
-                 guests run on its host, check that it runs and reaches the cluster",
+                "gateway {gateway} has been silent for {}, with volume {first}{more} open: {remedy}",
                 span(*time)
             );
-            let host = host_of_gateway(gateway);
             self.warn(Writes::Unknown, Kind::SilentGateway, text).follows_from(
                 [Source::Host(host.to_owned())],
                 format!("the gateway on {host} is silent, with volume {first}{more} open"),

@@ -6,6 +6,7 @@
 use spline_files::TierUsage;
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::roster::{Roster, Terms};
+use spline_trust::HostName;
 use spline_types::{AssignmentId, Epoch, VolumeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -82,6 +83,8 @@ pub(crate) struct Report {
 #[derive(Debug)]
 pub(crate) struct Heartbeat {
     pub version: String,
+    /// The name in its certificate.
+    pub host: Option<HostName>,
     /// Its process has got no orders yet.
     pub is_first: bool,
     pub is_leaving: bool,
@@ -164,6 +167,10 @@ impl FileServers {
         self.all().map(|(address, _)| address).filter(|address| !self.is_live(address))
     }
 
+    pub(crate) fn host(&self, address: &str) -> Option<&HostName> {
+        self.servers.get(address)?.host.as_ref()
+    }
+
     pub(super) fn may_use_stores(&self, address: &str) -> bool {
         self.servers.get(address).is_some_and(|server| server.may_use_stores)
     }
@@ -182,6 +189,7 @@ mod tests {
             version: String::new(),
             is_first: false,
             is_leaving: false,
+            host: None,
             may_use_stores: false,
             reports: BTreeMap::new(),
         }

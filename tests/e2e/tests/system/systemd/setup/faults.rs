@@ -134,14 +134,14 @@ fn lose_a_host(first: &Host, console: &Console) -> anyhow::Result<()> {
     let step = step.context("a command")?;
     println!("{}", wait_until("the host to be silent", LIMIT, || first.sh(step).map(Some))?);
     wait_until("no advice about the removed host", LIMIT, || {
-        let causes = first.json("warning ls")?.to_string();
-        ensure!(
-            !["silent mount", "spline-fileserver", "fs evict"].iter().any(|it| causes.contains(it)),
-            "{causes}"
-        );
+        let causes = first.json("warning ls")?;
+        let kinds = causes.as_array().into_iter().flatten().map(|it| &it["kind"]);
+        ensure!(kinds.eq(["no_place", "metadata", "silent_gateway"]), "{causes:#}");
         Ok(Some(()))
     })?;
-    println!("{}", first.sh("spline status")?);
+    let said = status(first)?;
+    println!("{said}");
+    ensure_contains(&said, "its host was removed, so start its guests elsewhere")?;
     ensure!(!first.json("fs info shared")?.to_string().contains("host3"));
     Ok(())
 }
