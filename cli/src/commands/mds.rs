@@ -66,7 +66,7 @@ pub(crate) async fn remove(client: &MdsClient, id: u32) -> anyhow::Result<MdsGro
         }
         ensure!(
             wait.goes_on().await,
-            "the removal goes on once a majority answers, see spline mds status: id={id}"
+            "the removal goes on once a quorum answers, see spline mds status: id={id}"
         );
     }
 }

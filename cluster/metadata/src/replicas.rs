@@ -202,7 +202,7 @@ impl MetaState {
                     members.iter().filter(|id| is_away(id)).map(ToString::to_string).collect();
                 if 2 * away.len() >= members.len() {
                     return Err(Refusal::precondition(format!(
-                        "a copyset would have no majority: maintain one zone at a time, and end \
+                        "a copyset would have no quorum: maintain one zone at a time, and end \
                          the last maintenance with spline cluster keep: copyset={id} members={} \
                          away={}",
                         members.len(),

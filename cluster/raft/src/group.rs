@@ -294,7 +294,7 @@ impl Group {
         if !status.voters.contains(&own) && !status.learners.contains(&own) {
             return Err(RaftError::NotLeader(self.other_leader()));
         }
-        renewed.map_err(|()| RaftError::Refused("a majority does not answer".to_owned()))
+        renewed.map_err(|()| RaftError::Refused("a quorum does not answer".to_owned()))
     }
 
     fn other_leader(&self) -> Option<NodeId> {

@@ -52,11 +52,11 @@ impl Rule {
                  {BACKGROUND_PERCENT} %: add space, or delete volumes"
             ),
             Self::Majority => {
-                "no majority would be up and caught up: start the other chunkservers, or end their \
+                "no quorum would be up and caught up: start the other chunkservers, or end their \
                  maintenance"
             }
             Self::BeyondRepair => {
-                "the majority is lost: bring back one of the disks that were given up"
+                "the quorum is lost: bring back one of the disks that were given up"
             }
             Self::OldBuild => "the leader runs an older build: upgrade all chunkservers",
             Self::MassSilence => {

@@ -118,7 +118,7 @@ pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String
         let count = view.copysets.iter().filter(depends).count();
         if count > 0 {
             return Err(format!(
-                "copysets with several replicas on this host would have no majority: wait until \
+                "copysets with several replicas on this host would have no quorum: wait until \
                  spline cluster status shows that these have moved, or maintain one chunkserver \
                  at a time: host={host} copysets={count}"
             ));

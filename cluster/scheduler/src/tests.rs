@@ -319,10 +319,10 @@ fn a_healthy_replica_stays_while_the_majority_needs_it() {
     view.silence(2, 5);
     assert_eq!(view.planned(), [change(1, &[], 4, Drain)]);
     view.copysets[0].lagging = ids(&[3]);
-    view.is_held_up("no majority");
+    view.is_held_up("no quorum");
     view.copysets[0].lagging.clear();
     view.at(3).is_maintained = true;
-    view.is_held_up("no majority");
+    view.is_held_up("no quorum");
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn a_copyset_beyond_repair_holds_up_nothing_else() {
     (view.at(5).state, view.at(6).state) = (Gone, Gone);
     (view.copysets[3].members, view.copysets[3].leader) = (ids(&[2, 5, 6]), None);
     assert_eq!(view.planned(), [change(1, &[4], 3, Balance)]);
-    assert!(view.under(limits()).obstacles.concat().contains("the majority is lost"));
+    assert!(view.under(limits()).obstacles.concat().contains("the quorum is lost"));
     assert_eq!(removal_safety::dependent(&view, &[id(2)], Duration::MAX), 0);
     (view.copysets[3].members, view.copysets[3].missing) = (ids(&[1, 2, 6]), ids(&[1]));
     assert_eq!(

@@ -208,7 +208,7 @@ async fn require_dead(state: &MetaState, config: &Config) -> anyhow::Result<()> 
     // The group may have changed since the copy was made, so a leader counts as a majority.
     ensure!(
         2 * running.len() <= servers.len() && peer_infos.iter().all(|peer_info| !peer_info.leads),
-        "metadata servers of this cluster still answer, and may have a majority: to add this \
+        "metadata servers of this cluster still answer, and may have a quorum: to add this \
          server to them, move data_dir away and set join; to restore nevertheless, stop them \
          first: servers={}",
         Vec::from_iter(running).join(",")

@@ -158,7 +158,7 @@ impl Voters {
         let leaving = &leaving(roster) | &BTreeSet::from([id]);
         self.wanted(&leaving).map(drop).ok_or_else(|| {
             Refusal::precondition(format!(
-                "without metadata server {id} no majority would answer; first start the silent \
+                "without metadata server {id} no quorum would answer; first start the silent \
                  ones, remove those that are lost, or add a new one: ready={}",
                 list(&self.those(Voter::is_ready))
             ))

@@ -45,7 +45,7 @@ fn a_stale_replica_stays_unless_the_others_are_a_sound_quorum() {
     for event in events {
         let mut view = stale("abc", &[60]);
         event(&mut view);
-        view.is_held_up("no majority");
+        view.is_held_up("no quorum");
         view.copysets[0].change = Some(moving(3, 3, Repair));
         assert_eq!(view.planned(), [Operator::Cancel(FIRST, Cause::Unsafe)]);
     }

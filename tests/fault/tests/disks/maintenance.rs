@@ -42,7 +42,7 @@ fn one_zone_at_a_time_is_maintained() -> anyhow::Result<()> {
         ("rm 1", "still holds replicas"),
         ("set replicas=1", "add --yes"),
         ("rm 127.0.0.1 --lost", "is up"),
-        ("maintain 127.0.0.1", "no majority"),
+        ("maintain 127.0.0.1", "no quorum"),
         ("maintain 1 --for 25h", "from 1s to 24h"),
     ] {
         refused(&cluster, words, why);

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Why a server that does not lead knows no leader either.
-const NO_LEADER: &str = "no metadata server leads: start a majority of them, or repair the network between them; if a \
-     majority is lost for good, see the plan of: spline cluster recover";
+const NO_LEADER: &str = "no metadata server leads: start a quorum of them, or repair the network between them; if a \
+     quorum is lost for good, see the plan of: spline cluster recover";
 
 /// The group.
 #[derive(Clone, Debug)]

@@ -35,7 +35,7 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
         };
         let effect = format!(
             "reads and writes wait in {waiting} of {total} copysets, which have no leader or no \
-             majority"
+             quorum"
         );
         // Restored metadata first needs `mds accept-loss`, which its own warning names.
         let hint = if scene.state.is_recovering() { String::new() } else { salvage_hint(survey) };
