@@ -92,7 +92,7 @@ pub fn list(value: &Value) -> &[Value] {
 pub fn wait_until_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.wait_for_heartbeats()?;
     wait_calmly("all copysets to be healthy", MOVE_LIMIT, || {
-        let status = cluster.spline(&["cluster", "status"])?;
+        let status = cluster.status_json()?;
         let zone = |id: &Value| {
             list(&status["chunkservers"]).iter().find(|server| server["id"] == *id)?["zone"]
                 .as_str()

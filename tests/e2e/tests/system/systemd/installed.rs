@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 
 /// Highest accepted score of `systemd-analyze security` for each service. The tool calls this "OK".
 const EXPOSURE_MAX: f64 = 3.0;
+/// The agent runs as root, to give orders to systemd and to ask disks for their health.
+const AGENT_EXPOSURE_MAX: f64 = 4.0;
 
 /// Every unit in `systemd/`, and an instance of each template.
 fn units() -> anyhow::Result<Vec<String>> {
@@ -75,7 +77,8 @@ fn the_units_are_right_and_confined() -> anyhow::Result<()> {
             .find_map(|line| line.split_once("exposure level for "))
             .context("a summary")?;
         let level: f64 = overall.1.split_whitespace().nth(1).context("a level")?.parse()?;
-        ensure!(level < EXPOSURE_MAX, "{said}");
+        let max = if unit == "spline-agent.service" { AGENT_EXPOSURE_MAX } else { EXPOSURE_MAX };
+        ensure!(level < max, "{said}");
     }
     // If a new gateway is killed because it uses too much memory, the old one must survive.
     ensure!(machine.property(GATEWAY, "OOMPolicy")? == "continue");

@@ -109,7 +109,7 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     let config = std::fs::read(machine.path("/etc/spline/gateway.toml"))?;
     let said = install(&machine, dir.path())?;
     ensure!(
-        said.contains("systemctl reload spline-gateway"),
+        said.contains("spline upgrade --this-host"),
         "says how the gateway is upgraded: {said}"
     );
     ensure!(processes()? == before, "an upgrade of the package restarts nothing");
@@ -117,7 +117,7 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
         std::fs::read(machine.path("/etc/spline/gateway.toml"))? == config,
         "the configuration stays"
     );
-    machine.systemctl(&["reload", "spline-gateway"])?;
+    machine.run("spline", &["upgrade", "--this-host"])?;
     host::wait_for_another(&machine, GATEWAY, &before.0)?;
     ensure!(
         machine.run("spline", &["gateway", "status"])?.contains(&version),

@@ -141,7 +141,9 @@ fn defaults_protect(host: &Host) -> anyhow::Result<()> {
     })?;
     for target in targets.as_array().into_iter().flatten() {
         let page = get(target["targets"][0].as_str().context("an address")?, "/metrics")?;
-        ensure!(page.text.contains("spline_"), "{target}");
+        // An agent has no series before its first restart, webhook or SMART report.
+        let expected = if target["labels"]["job"] == "spline-agent" { "# EOF" } else { "spline_" };
+        ensure!(page.text.contains(expected), "{target}");
     }
 
     host.sh("systemctl is-active spline-mds-backup.timer && systemctl start spline-mds-backup")?;

@@ -1,4 +1,4 @@
-//! Every call, by every kind of caller, at a real metadata server and gateway.
+//! Every call, by every kind of caller, at a real metadata server, gateway and agent.
 //!
 //! Requests are no valid messages. So a call that is allowed ends in the decoder and changes
 //! nothing, and a refusal came before that.
@@ -22,6 +22,7 @@ use tonic::{Code, Request, Status};
 
 const OF_MDS: &str = "spline.mds.";
 const OF_GATEWAY: &str = "spline.gateway.";
+const OF_AGENT: &str = "spline.agent.";
 
 /// A kind of caller, and what it should be told.
 struct Caller {
@@ -115,7 +116,8 @@ fn connections_refused(testbed: &Testbed, server: &Server, reason: &str) -> anyh
 fn each_call_is_for_its_role_alone() -> anyhow::Result<()> {
     let (testbed, mds) = Testbed::start()?;
     let gateway = testbed.gateway(0, "first", &mds)?;
-    let servers = [(&mds, OF_MDS), (&gateway, OF_GATEWAY)];
+    let agent = testbed.agent(&mds)?;
+    let servers = [(&mds, OF_MDS), (&gateway, OF_GATEWAY), (&agent, OF_AGENT)];
     assert!(
         RIGHTS.iter().all(|right| servers.iter().any(|(_, prefix)| right.call.starts_with(prefix)))
     );

@@ -103,6 +103,7 @@ pub(super) fn export_without_volume(host: &Host) -> anyhow::Result<()> {
 
 fn doctor(first: &Host, second: &Host) -> anyhow::Result<()> {
     first.sh("printf '[keys.a]\\naccess_key = \"A\"\\nsecret_key = \"SeCrEt\"\\n' >>/etc/spline/worker.toml")?;
+    first.sh("cp /etc/spline/gateway.toml /root/gateway.toml")?;
     first.sh("printf '[[ceph]]\\noptions = { key = \"SeCrEt\" }\\n' >/etc/spline/gateway.toml")?;
     let said = first.sh("spline doctor --bundle /tmp/a.tar.gz")?;
     for words in [
@@ -114,7 +115,7 @@ fn doctor(first: &Host, second: &Host) -> anyhow::Result<()> {
     ] {
         ensure!(said.contains(words) && !said.contains("unknown"), "lacks {words:?}: {said}");
     }
-    first.sh(": >/etc/spline/gateway.toml")?;
+    first.sh("cp /root/gateway.toml /etc/spline/gateway.toml")?;
     let bundle = first.sh("tar -xOzf /tmp/a.tar.gz")?;
     for words in ["task_rate", "[[ceph]]", "\"copysets\"", "chunkserver serves", "192.0.2.11:6800"]
     {

@@ -22,10 +22,13 @@ pub(super) const MEMBER: u32 = 1;
 /// The user `nobody`.
 pub(super) const ORDINARY: u32 = 65_534;
 
+const AGENT: &str = "spline-agent";
+
 pub(super) struct Server {
     pub(super) process: Process,
     pub(super) port: SocketAddr,
     pub(super) metrics: SocketAddr,
+    /// The agent has none, so this is its port too.
     pub(super) socket: String,
 }
 
@@ -68,6 +71,11 @@ impl Testbed {
             mds.port
         );
         self.server(at, key, "spline-gateway", ("admin_listen", 6710), &more)
+    }
+
+    /// Starts an agent on the first host.
+    pub(super) fn agent(&self, mds: &Server) -> anyhow::Result<Server> {
+        self.server(0, "first", AGENT, ("listen", 6740), &format!("mds = [\"{}\"]\n", mds.port))
     }
 
     /// Starts a chunkserver on the first host.
@@ -169,9 +177,10 @@ impl Testbed {
         let [socket, config] =
             ["sock", "toml"].map(|ending| self.path(&format!("{name}.{ending}")));
 
-        let own = format!(
-            "{listen} = \"{port}\"\nmetrics_listen = \"{metrics}\"\nadmin_socket = {socket:?}\n"
-        );
+        let socket = (binary != AGENT).then_some(socket);
+
+        let mut own = format!("{listen} = \"{port}\"\nmetrics_listen = \"{metrics}\"\n");
+        own.extend(socket.iter().map(|path| format!("admin_socket = {path:?}\n")));
         std::fs::write(&config, format!("{own}trust_dir = {:?}\n{more}", self.path(key)))?;
 
         let script = format!(
@@ -187,11 +196,14 @@ impl Testbed {
             process.start()?;
             wait_until(&name, LIMIT, || {
                 process.assert_running()?;
-                UnixStream::connect(&socket)?;
+                match &socket {
+                    Some(path) => drop(UnixStream::connect(path)?),
+                    None => drop(std::net::TcpStream::connect(port)?),
+                }
                 spline_harness::metrics::page(metrics).map(Some)
             })
         })?;
-        Ok(Server { process, port, metrics, socket })
+        Ok(Server { process, port, metrics, socket: socket.unwrap_or_else(|| port.to_string()) })
     }
 }
 
