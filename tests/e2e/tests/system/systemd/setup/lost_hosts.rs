@@ -6,7 +6,7 @@ use super::console::Console;
 use super::hosts::{self, Host, Hosts};
 use super::rolling_upgrade::load_in_mount;
 use anyhow::{Context, ensure};
-use spline_harness::wait_until;
+use spline_harness::{metrics, wait_until};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,6 +21,7 @@ pub(super) fn lose_and_replace_two(hosts: &mut Hosts) -> anyhow::Result<()> {
     let first = &hosts.all[0];
     first.sh("seq 99999 >/tmp/a && truncate -s 1M /tmp/a && spline volume load /tmp/a cold")?;
     first.sh("spline volume create unwritten 1G && spline fs create shared 2G")?;
+    wait_until_closed_volumes_are_logged(first)?;
     let (console, mut mount) = (Console::open(first)?, load_in_mount(first, "mount")?);
     let fio = Fio::start(first)?;
     fio.wait_for_round()?;
@@ -40,6 +41,20 @@ pub(super) fn lose_and_replace_two(hosts: &mut Hosts) -> anyhow::Result<()> {
     replace_hosts(first, new)?;
     mount.finish()?;
     fio.finish()
+}
+
+/// Only what the leader has logged of the replicas' progress outlives it.
+fn wait_until_closed_volumes_are_logged(host: &Host) -> anyhow::Result<()> {
+    const SERIES: &str = r#"spline_mds_commands_total{command="salvage""#;
+    wait_until("all replicas to have the closed volumes", LIMIT, || {
+        let status = host.json("status")?;
+        let mut all = status["chunkservers"].as_array().context("a list")?.iter();
+        Ok(all.all(|server| server["has_closed_volumes"] == true).then_some(()))
+    })?;
+
+    let logged = || host.network.within(|| metrics::sum("192.0.2.11:9701".parse()?, SERIES));
+    let before = logged()?;
+    wait_until("that to be logged", LIMIT, || Ok((logged()? > before).then_some(())))
 }
 
 /// fio, which writes and verifies in rounds until its first error.
