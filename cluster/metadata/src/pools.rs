@@ -257,7 +257,7 @@ impl MetaState {
         let newer = self.owners().filter(|volume| volume.id.number() > last_volume);
         let homes = newer.filter_map(|volume| {
             let (_, segment) = self.segments(volume.id).next()?;
-            Some((volume.id, self.copyset(*segment.stripe().first()?)?.pool))
+            Some((volume.id, self.copyset(*segment.turns().first()?)?.pool))
         });
         for (id, pool) in Vec::from_iter(homes) {
             self.change_volume(id, |volume| volume.attributes.pool = pool);

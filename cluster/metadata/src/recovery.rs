@@ -294,10 +294,10 @@ impl MetaState {
     }
 
     fn believe(&mut self, volume: &mut Volume, told: &RecoveryReport) -> Result<(), Refusal> {
-        for (index, stripe) in &told.segments {
-            let stripe: Vec<_> = stripe.iter().copied().map(CopysetId::new).collect();
-            if stripe.iter().all(|copyset| self.copysets.contains_key(copyset))
-                && let Some(segment) = Segment::new(&stripe)
+        for (index, turns) in &told.segments {
+            let turns: Vec<_> = turns.iter().copied().map(CopysetId::new).collect();
+            if turns.iter().all(|copyset| self.copysets.contains_key(copyset))
+                && let Some(segment) = Segment::new(&turns)
             {
                 self.put_segment(volume.id, SegmentIndex::new(*index), segment);
             }
@@ -488,11 +488,11 @@ fn merged(known: Option<&Segment>, holders: &[(u32, u64)]) -> Option<Segment> {
     let held: Vec<_> = (0..SEGMENT_CHUNKS as usize).map(holder).collect();
     let of_turn =
         |turn| held.iter().skip(turn).step_by(SEGMENT_COPYSETS).chain(&held).find_map(|held| *held);
-    let stripe = match known {
-        Some(known) => known.stripe().to_vec(),
+    let turns = match known {
+        Some(known) => known.turns().to_vec(),
         None => (0..SEGMENT_COPYSETS).map(of_turn).collect::<Option<_>>()?,
     };
     let all: Vec<_> =
-        held.iter().zip(stripe.iter().cycle()).map(|(held, turn)| held.unwrap_or(*turn)).collect();
+        held.iter().zip(turns.iter().cycle()).map(|(held, turn)| held.unwrap_or(*turn)).collect();
     Segment::new(&all)
 }

@@ -108,9 +108,9 @@ impl MetaState {
             Key::TaskTable(id) => self.task_table.put(id, read(key, row)?),
             Key::Segment(id, index) => {
                 // The copysets that take turns.
-                let stripe: Vec<CopysetId> = read(key, row)?;
-                let segment = Segment::new(&stripe).ok_or_else(|| {
-                    format!("damaged metadata row: key={key:?} copysets={}", stripe.len())
+                let turns: Vec<CopysetId> = read(key, row)?;
+                let segment = Segment::new(&turns).ok_or_else(|| {
+                    format!("damaged metadata row: key={key:?} copysets={}", turns.len())
                 })?;
                 self.segments.entry(id).or_default().insert(index, segment);
             }

@@ -77,13 +77,13 @@ impl MetaState {
 
     /// The copysets in which a volume has segments of its own.
     pub fn copysets_with(&self, volume: VolumeId) -> BTreeSet<CopysetId> {
-        self.segments(volume).flat_map(|(_, segment)| segment.stripe()).copied().collect()
+        self.segments(volume).flat_map(|(_, segment)| segment.turns()).copied().collect()
     }
 
     /// The copysets of a volume's segments and of its layers, with repetitions.
     pub fn copysets_read_by<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = CopysetId> {
         let owners = self.layers(volume).map(|layer| layer.id.volume).chain([volume.id]);
-        owners.flat_map(|id| self.segments(id)).flat_map(|(_, segment)| segment.stripe()).copied()
+        owners.flat_map(|id| self.segments(id)).flat_map(|(_, segment)| segment.turns()).copied()
     }
 
     /// Whether a volume was deleted for good, with all its snapshots.

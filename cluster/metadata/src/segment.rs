@@ -12,42 +12,42 @@ const INLINE: usize = 3;
 
 /// The copysets of the 64 chunks of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Segment(Stripe);
+pub struct Segment(Turns);
 
 /// The length of the shortest list that repeats, and the copysets of the first chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Stripe {
+enum Turns {
     Few(u8, [CopysetId; INLINE]),
     Many(u8, Box<[CopysetId; CHUNKS]>),
 }
 
 impl Segment {
     /// The segment in which these copysets take turns. `None` unless there are 1 to 64.
-    pub fn new(stripe: &[CopysetId]) -> Option<Self> {
-        if stripe.len() > CHUNKS {
+    pub fn new(turns: &[CopysetId]) -> Option<Self> {
+        if turns.len() > CHUNKS {
             return None;
         }
-        let at = |chunk: usize| stripe[chunk % stripe.len()];
+        let at = |chunk: usize| turns[chunk % turns.len()];
         let repeats = |count: &usize| {
-            *count == stripe.len() || (*count..CHUNKS).all(|chunk| at(chunk) == at(chunk - count))
+            *count == turns.len() || (*count..CHUNKS).all(|chunk| at(chunk) == at(chunk - count))
         };
-        Some(Self(match (1..=stripe.len()).find(repeats)? {
-            count @ ..=INLINE => Stripe::Few(count as u8, std::array::from_fn(at)),
-            count => Stripe::Many(count as u8, Box::new(std::array::from_fn(at))),
+        Some(Self(match (1..=turns.len()).find(repeats)? {
+            count @ ..=INLINE => Turns::Few(count as u8, std::array::from_fn(at)),
+            count => Turns::Many(count as u8, Box::new(std::array::from_fn(at))),
         }))
     }
 
     /// The shortest list of copysets that take turns.
-    pub fn stripe(&self) -> &[CopysetId] {
+    pub fn turns(&self) -> &[CopysetId] {
         match &self.0 {
-            Stripe::Few(count, first) => &first[..usize::from(*count)],
-            Stripe::Many(count, all) => &all[..usize::from(*count)],
+            Turns::Few(count, first) => &first[..usize::from(*count)],
+            Turns::Many(count, all) => &all[..usize::from(*count)],
         }
     }
 
     /// The copyset of each chunk.
     pub fn copysets(&self) -> impl Iterator<Item = CopysetId> {
-        self.stripe().iter().copied().cycle().take(CHUNKS)
+        self.turns().iter().copied().cycle().take(CHUNKS)
     }
 
     /// The copyset of each chunk, as gateways get them.
@@ -58,16 +58,16 @@ impl Segment {
     /// The list that rows and commands contain in the formats of `level`. Older builds expect
     /// all 64.
     pub fn written(&self, level: Level) -> Vec<CopysetId> {
-        if level >= Level::MANAGED { self.stripe().to_vec() } else { self.to_vec() }
+        if level >= Level::MANAGED { self.turns().to_vec() } else { self.to_vec() }
     }
 
     /// The number of chunks for each turn. A copyset may have several turns.
     pub fn counts(&self) -> impl Iterator<Item = (CopysetId, u32)> {
-        let stripe = self.stripe();
-        stripe
+        let turns = self.turns();
+        turns
             .iter()
             .enumerate()
-            .map(|(turn, copyset)| (*copyset, (CHUNKS - turn).div_ceil(stripe.len()) as u32))
+            .map(|(turn, copyset)| (*copyset, (CHUNKS - turn).div_ceil(turns.len()) as u32))
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
             [7, 8, 9].into_iter().cycle().take(CHUNKS + 1).map(CopysetId::new).collect();
         assert_eq!(
             Segment::new(&all[..CHUNKS]),
-            Some(Segment(Stripe::Few(3, [7, 8, 9].map(CopysetId::new))))
+            Some(Segment(Turns::Few(3, [7, 8, 9].map(CopysetId::new))))
         );
         assert_eq!(size_of::<Segment>(), 16);
         assert_eq!((Segment::new(&[]), Segment::new(&all)), (None, None));
@@ -95,10 +95,10 @@ mod tests {
     proptest! {
         #[test]
         fn every_chunk_keeps_its_copyset(
-            stripe in proptest::collection::vec((1u32..4).prop_map(CopysetId::new), 1..=CHUNKS)
+            turns in proptest::collection::vec((1u32..4).prop_map(CopysetId::new), 1..=CHUNKS)
         ) {
-            let all: Vec<_> = stripe.iter().copied().cycle().take(CHUNKS).collect();
-            let segment = Segment::new(&stripe).expect("fits");
+            let all: Vec<_> = turns.iter().copied().cycle().take(CHUNKS).collect();
+            let segment = Segment::new(&turns).expect("fits");
             prop_assert_eq!(&segment.written(Level::NAMED), &all);
             for level in [Level::NAMED, Level::MANAGED] {
                 prop_assert_eq!(Segment::new(&segment.written(level)), Some(segment.clone()));

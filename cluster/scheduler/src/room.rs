@@ -144,7 +144,7 @@ pub fn awaits_usage(
     volume: VolumeId,
     now: Instant,
 ) -> bool {
-    let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.stripe());
+    let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.turns());
     topology.is_starting(now) && copysets.any(|copyset| !topology.knows_usage(*copyset))
 }
 

@@ -97,7 +97,7 @@ pub(super) fn layers<'a>(
 }
 
 pub(super) fn layer(LayerLocation { id, size, segments, zero_gaps }: &LayerLocation) -> pb::Layer {
-    let segments = segments.iter().map(|(index, stripe)| segment(*index, stripe)).collect();
+    let segments = segments.iter().map(|(index, turns)| segment(*index, turns)).collect();
     let (size_bytes, zero_gaps) = (*size, *zero_gaps);
     pb::Layer { volume_id: id.volume.get(), era: id.era.get(), size_bytes, segments, zero_gaps }
 }

@@ -201,18 +201,18 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
     let block_size = super::block_size(volume.block_size)?;
     check_size(volume.size_bytes, block_size)?;
 
-    let stripe = |pb::Segment { index, copysets, .. }| {
+    let turns_of = |pb::Segment { index, copysets, .. }| {
         let all: Vec<_> = copysets.into_iter().map(CopysetId::new).collect();
         let segment = Segment::new(&all).filter(|_| is_segment(index));
         let segment = segment.ok_or_else(|| {
             Refusal::invalid(format!("not a segment: index={index} copysets={}", all.len()))
         })?;
-        Ok((index, segment.stripe().iter().map(|id| id.get()).collect()))
+        Ok((index, segment.turns().iter().map(|id| id.get()).collect()))
     };
     let layer = |told: pb::Layer| {
         scope::ensure_readable(VolumeId::new(told.volume_id))?;
         check_size(told.size_bytes, BlockSize::B512)?;
-        let segments = told.segments.into_iter().map(stripe).collect::<Result<_, Refusal>>()?;
+        let segments = told.segments.into_iter().map(turns_of).collect::<Result<_, Refusal>>()?;
         Ok(ReportedLayer {
             id: SnapshotId::new(told.volume_id, told.era),
             size: told.size_bytes,
@@ -242,7 +242,7 @@ fn claim(asked: pb::TestifyRequest) -> Result<Claim, Refusal> {
         on_unavailable: volume.on_unavailable.parse().map_err(Refusal::invalid)?,
         limits: volume.limits.parse().map_err(Refusal::invalid)?,
         run_since: Epoch::new(asked.run_since),
-        segments: asked.segments.into_iter().map(stripe).collect::<Result<_, Refusal>>()?,
+        segments: asked.segments.into_iter().map(turns_of).collect::<Result<_, Refusal>>()?,
     };
     Ok(Claim {
         volume: id,

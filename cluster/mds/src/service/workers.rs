@@ -280,7 +280,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
 
     let told = match work.clone() {
         Work::Flatten(id) => {
-            let segments = state.segments(id).map(|(index, of)| segment(index, of.stripe()));
+            let segments = state.segments(id).map(|(index, of)| segment(index, of.turns()));
             let layers = layers(state, state.layers(state.volume(id)?));
             WorkMessage::Flatten(pb::FlattenWork {
                 volume_id: id.get(),

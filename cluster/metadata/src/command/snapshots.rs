@@ -148,7 +148,7 @@ pub struct NewClone {
     /// What lies below it.
     pub layer: Layer,
     /// Places for a segment wherever the layer has one. If there are fewer, they repeat.
-    pub places: Vec<Stripe>,
+    pub places: Vec<Turns>,
     /// Its pool and labels. Always the default before version 8.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub attributes: Attributes,
@@ -159,4 +159,4 @@ pub struct NewClone {
 /// The copysets that take turns in a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Stripe(pub Vec<CopysetId>);
+pub struct Turns(pub Vec<CopysetId>);

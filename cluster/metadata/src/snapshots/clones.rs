@@ -2,7 +2,7 @@
 //! snapshots say whether they need it.
 
 use crate::MetaState;
-use crate::command::snapshots::{NewClone, NewVolume, Stripe};
+use crate::command::snapshots::{NewClone, NewVolume, Turns};
 use crate::record::salvage::Loss;
 use crate::record::snapshots::{Layer, Lineage, Snapshot, SnapshotId, Source};
 use crate::record::{Segment, Volume};
@@ -38,7 +38,7 @@ impl MetaState {
             if layer.is_backup {
                 Some((index, vec![CopysetId::WORKERS]))
             } else {
-                Some((index, self.segment(layer.id.volume, index)?.stripe().to_vec()))
+                Some((index, self.segment(layer.id.volume, index)?.turns().to_vec()))
             }
         };
         LayerLocation {
@@ -97,8 +97,8 @@ impl MetaState {
     pub(crate) fn create_clone(&mut self, clone: &NewClone) -> Result<VolumeId, Refusal> {
         self.may_clone(clone)?;
         let NewClone { ref name, size, ref layer, ref places, now_ms, .. } = *clone;
-        let known = |Stripe(stripe): &Stripe| {
-            Segment::new(stripe).filter(|_| stripe.iter().all(|id| self.copysets.contains_key(id)))
+        let known = |Turns(turns): &Turns| {
+            Segment::new(turns).filter(|_| turns.iter().all(|id| self.copysets.contains_key(id)))
         };
         let places: Vec<Segment> = places.iter().filter_map(known).collect();
         if places.is_empty() && layer.segments.iter().next().is_some() {

@@ -181,7 +181,7 @@ impl MetaState {
         {
             return;
         }
-        let first = self.segments(id).next().map(|(_, segment)| segment.stripe().to_vec());
+        let first = self.segments(id).next().map(|(_, segment)| segment.turns().to_vec());
         self.order_list_in(id, &first.unwrap_or_default());
     }
 
@@ -199,7 +199,7 @@ impl MetaState {
 
     /// Gives an order to all copysets of a volume, in place of an older one of its kind.
     pub(crate) fn order(&mut self, id: VolumeId, order: Order) {
-        let all = self.segments(id).flat_map(|(_, segment)| segment.stripe()).copied().collect();
+        let all = self.segments(id).flat_map(|(_, segment)| segment.turns()).copied().collect();
         self.snapshots.order_in(id, order, all);
     }
 }

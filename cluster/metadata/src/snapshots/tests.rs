@@ -4,7 +4,7 @@ mod random;
 
 use super::*;
 use crate::command::salvage::{SalvageCommand, VolumeLoss};
-use crate::command::snapshots::{Cut, Done, NewClone, NewVolume, Part, SnapshotDisposal, Stripe};
+use crate::command::snapshots::{Cut, Done, NewClone, NewVolume, Part, SnapshotDisposal, Turns};
 use crate::command::{Command, Members};
 use crate::moves::lab::open_session;
 use crate::record::Gateway;
@@ -129,7 +129,7 @@ impl Lab {
             on_unavailable: OnUnavailable::Wait,
             source: Source::Snapshot(id),
             layer,
-            places: vec![Stripe(COPYSETS[1..].to_vec())],
+            places: vec![Turns(COPYSETS[1..].to_vec())],
             now_ms: 1,
             attributes: Default::default(),
         }))

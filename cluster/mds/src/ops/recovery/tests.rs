@@ -64,7 +64,7 @@ fn leader(copyset: u32, data: &[Data]) -> Holdings {
 }
 
 /// A gateway that has a volume of 3 GiB open, whose segment 1 lies in these copysets.
-fn recovery_report(volume: u64, epoch: u64, name: &str, stripe: &[u32]) -> Step {
+fn recovery_report(volume: u64, epoch: u64, name: &str, turns: &[u32]) -> Step {
     let recovery_report = Some(RecoveryReport {
         generation: None,
         identity: Default::default(),
@@ -76,7 +76,7 @@ fn recovery_report(volume: u64, epoch: u64, name: &str, stripe: &[u32]) -> Step 
         on_unavailable: OnUnavailable::Wait,
         limits: VolumeLimits::NONE,
         run_since: Epoch::new(epoch),
-        segments: [(1, stripe.to_vec())].into(),
+        segments: [(1, turns.to_vec())].into(),
         era: Era::FIRST,
         layers: Vec::new(),
     });
@@ -177,18 +177,18 @@ impl Rig {
 proptest! {
     #[test]
     fn every_chunk_with_data_keeps_its_copyset(
-        stripe in proptest::collection::vec(1u32..5, 1..=64),
+        turns in proptest::collection::vec(1u32..5, 1..=64),
         written in prop_oneof![1u64.., (0..64).prop_map(|chunk| 1u64 << chunk)],
         // A gateway tells before any of the four copysets, before or after the end, or never.
         tells_at in 0u32..8,
         volume in 2u64..4,
     ) {
         let mut rig = Rig::new();
-        let truth: Vec<_> = stripe.iter().copied().cycle().take(64).collect();
+        let truth: Vec<_> = turns.iter().copied().cycle().take(64).collect();
 
         for moment in 1..=6 {
             if moment == tells_at {
-                rig.log(recovery_report(volume, 7, "b", &stripe));
+                rig.log(recovery_report(volume, 7, "b", &turns));
             }
             let here = (0..64)
                 .filter(|chunk| truth[*chunk] == moment)

@@ -9,7 +9,7 @@ use crate::ops::volume::{
 };
 use futures_util::future::try_join_all;
 use spline_metadata::MetaState;
-use spline_metadata::command::snapshots::{NewClone, SnapshotCommand, Stripe};
+use spline_metadata::command::snapshots::{NewClone, SnapshotCommand, Turns};
 use spline_metadata::record::Volume;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::{SegmentSet, SnapshotId, Source};
@@ -148,11 +148,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// As for any new segment.
-    pub(crate) fn place(
-        &self,
-        segments: &SegmentSet,
-        pool: PoolId,
-    ) -> Result<Vec<Stripe>, Refusal> {
+    pub(crate) fn place(&self, segments: &SegmentSet, pool: PoolId) -> Result<Vec<Turns>, Refusal> {
         let count = segments.iter().take(PLACES_MAX).count();
         let placed = self.context.meta_log.peek(|state| {
             spline_scheduler::segment_allocation::place_many(
@@ -164,7 +160,7 @@ impl Snapshots {
                 Instant::now(),
             )
         });
-        Ok(placed?.into_iter().map(Stripe).collect())
+        Ok(placed?.into_iter().map(Turns).collect())
     }
 }
 

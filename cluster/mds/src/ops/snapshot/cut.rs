@@ -480,7 +480,7 @@ fn require_room(
         return Ok(());
     }
 
-    let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
+    let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
     copysets.find_map(|copyset| full.get(copyset)).map_or(Ok(()), |disk| {
         Err(Refusal::no_space(format!(
             "a disk of the volume is full, and after a snapshot even overwriting takes space: add \

@@ -69,7 +69,7 @@ struct Window {
     /// Where the next page begins if this one has all ranges of the window.
     next: Option<u64>,
     size: u64,
-    stripes: BTreeMap<SegmentIndex, Vec<CopysetId>>,
+    turns: BTreeMap<SegmentIndex, Vec<CopysetId>>,
 }
 
 /// Why an attempt at a page has failed.
@@ -133,7 +133,7 @@ impl Snapshots {
     /// up the diffs of other volumes.
     async fn try_page(&self, window: &Window, query: &DiffQuery) -> Result<DiffPage, CopysetFault> {
         let _permit = self.diff_client.pages.acquire().await;
-        let copysets = set_of(window.stripes.values().flatten().copied());
+        let copysets = set_of(window.turns.values().flatten().copied());
         let answers = try_join_all(copysets.into_iter().map(|it| self.diff_in(it, window))).await?;
 
         let mut chunks: Vec<_> = answers.into_iter().flatten().collect();
@@ -243,7 +243,7 @@ impl Window {
 
         let chunk_bytes = u64::from(CHUNK_BYTES);
         let end = (start.offset / chunk_bytes + u64::from(DIFF_CHUNKS)) * chunk_bytes;
-        let mut window = Self { start, next: None, size: layer.size, stripes: BTreeMap::new() };
+        let mut window = Self { start, next: None, size: layer.size, turns: BTreeMap::new() };
         for index in later {
             if offset_of(&index) + SEGMENT_BYTES > end && end < layer.size {
                 window.next = Some(end);
@@ -252,14 +252,14 @@ impl Window {
                 break;
             }
             let segment = state.segment(start.volume, index);
-            window.stripes.extend(segment.map(|segment| (index, segment.stripe().to_vec())));
+            window.turns.extend(segment.map(|segment| (index, segment.turns().to_vec())));
         }
         Ok(window)
     }
 
     fn copyset_of(&self, chunk: &ChunkDiff) -> Option<CopysetId> {
         let (segment, position) = segment_of(chunk.index);
-        self.stripes.get(&segment)?.iter().copied().cycle().nth(position as usize)
+        self.turns.get(&segment)?.iter().copied().cycle().nth(position as usize)
     }
 
     /// Joins the ranges of sorted chunks.

@@ -244,7 +244,7 @@ fn diff_starts(state: &MetaState, volume: VolumeId) -> BTreeMap<CopysetId, Vec<C
     let mut starts = BTreeMap::<_, Vec<_>>::new();
     for (index, segment) in state.segments(volume) {
         let start = ChunkIndex::new(index.get() * SEGMENT_CHUNKS / DIFF_CHUNKS * DIFF_CHUNKS);
-        for copyset in segment.stripe() {
+        for copyset in segment.turns() {
             let own = starts.entry(*copyset).or_default();
             if own.last() != Some(&start) {
                 own.push(start);

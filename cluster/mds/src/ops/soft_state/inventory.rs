@@ -236,7 +236,7 @@ impl Inventory {
     /// Whether a session is the newest. A newer one would have told its epoch to every copyset of
     /// the volume (`one_writer`).
     pub(crate) fn vouches(&self, state: &MetaState, volume: VolumeId, epoch: Epoch) -> bool {
-        let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.stripe());
+        let mut copysets = state.segments(volume).flat_map(|(_, segment)| segment.turns());
         copysets.any(|copyset| self.has_answered(*copyset))
             && self.volumes.get(&volume).is_none_or(|stored| stored.epoch <= epoch)
     }
@@ -349,7 +349,7 @@ impl Inventory {
             let _ = state.apply(&Command::Recover { step, now_ms: 0 });
         }
         let is_hurt = |volume: &&Volume| {
-            let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
+            let mut copysets = state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
             copysets.any(|copyset| missing.copysets.binary_search(copyset).is_ok())
         };
         let is_at_risk = |volume: &&Volume| match volume.writer {

@@ -5,7 +5,7 @@ use crate::condition::Condition;
 use crate::fixtures::register_chunkserver;
 use spline_metadata::MetaState;
 use spline_metadata::command::snapshots::{
-    Cut, Done, NewClone, Part, SnapshotCommand, SnapshotDisposal, Stripe,
+    Cut, Done, NewClone, Part, SnapshotCommand, SnapshotDisposal, Turns,
 };
 use spline_metadata::command::tasks::Ending;
 use spline_metadata::command::tasks::TaskCommand;
@@ -43,7 +43,7 @@ fn clone(name: &str, source: Source, id: SnapshotId) -> NewClone {
     let (size, is_backup) = (1 << 30, matches!(source, Source::Backup(_)));
     let layer =
         Layer { id, size, segments: [SegmentIndex::new(0)].into_iter().collect(), is_backup };
-    let (name, places) = (name.parse().unwrap(), vec![Stripe(vec![SET])]);
+    let (name, places) = (name.parse().unwrap(), vec![Turns(vec![SET])]);
     NewClone {
         name,
         size,

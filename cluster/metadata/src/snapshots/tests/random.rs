@@ -186,7 +186,7 @@ impl World {
                 (1..volume.lineage.era.get()).map(|era| SnapshotId::new(volume.id.get(), era));
             for id in past.filter(|id| state.snapshots().get(*id).is_none()) {
                 let mut copysets =
-                    state.segments(volume.id).flat_map(|(_, segment)| segment.stripe());
+                    state.segments(volume.id).flat_map(|(_, segment)| segment.turns());
                 assert!(copysets.all(|copyset| self.dropped.contains(&(*copyset, id))), "{id:?}");
             }
         }
