@@ -118,7 +118,10 @@ pub struct Config {
     /// simulation.
     #[serde(skip)]
     pub general_read_every: u32,
-    /// Limit for copying replicas, bytes per second, such as `100M`.
+    /// No key of the file: chunks are coded even if that saves nothing. For the simulation.
+    #[serde(skip)]
+    pub codes_without_gain: bool,
+    /// Limit for copying replicas and for coding, bytes per second, such as `100M`.
     #[serde(deserialize_with = "size::text")]
     pub snapshot_rate: String,
     /// Bytes per second that are read in the background to find damaged blocks, such as `8M`; `0`:
@@ -154,6 +157,7 @@ impl Default for Config {
             log_segment: "64M".into(),
             log_segment_min: LOG_SEGMENT_MIN,
             general_read_every: 0,
+            codes_without_gain: false,
             snapshot_rate: "400M".into(),
             scrub_rate: "8M".into(),
         }

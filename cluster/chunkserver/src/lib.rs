@@ -6,8 +6,8 @@
 //!
 //! A request passes `service` (the listener, rights) → [`replica`] (early refusal, proposals,
 //! leased reads, repair) → `spline_raft` → [`state_machine`] (the fence, checkpoints) → [`store`].
-//! Not on that route: `control` (heartbeats and orders), [`data_dir`], and [`compat`], which
-//! converts old directories.
+//! Coded blocks lie in [`shards`], here and on other chunkservers. Not on that route: `control`
+//! (heartbeats and orders), [`data_dir`], and [`compat`], which converts old directories.
 //!
 //! That whole route runs on the server's IO thread. Everything else runs on the runtime that starts
 //! the server.
@@ -22,6 +22,7 @@ mod denial;
 pub mod metrics;
 pub mod replica;
 mod service;
+pub mod shards;
 pub mod state_machine;
 pub mod store;
 
@@ -149,7 +150,10 @@ impl Chunkserver {
             registry,
         );
         let identity = identity_of(&data);
-        let server = Arc::new(ServerState::new(host.clone(), identity.clone()));
+        let server = Arc::new(ServerState {
+            codes_without_gain: config.codes_without_gain,
+            ..ServerState::new(host.clone(), identity.clone())
+        });
         server.book.store(Arc::new(book));
         let dir = config.data_dir.join("copysets");
         let copysets =

@@ -129,6 +129,24 @@ declare_metrics! {
         pub follower_reads: Counter
             => "follower_reads", "reads answered for a gateway on this host";
 
+        shard_requests: Family<RequestLabels, Counter>
+            => "shard_requests", "requests to shards by operation and outcome";
+        /// The series of that for reads that succeed.
+        done_shard_reads: Counter
+            = shard_requests.get_or_create_owned(&RequestLabels::of(ChunkOp::Read, Ok(())));
+        pub coded_reads: Counter => "coded_reads", "reads of blocks that lie in a stripe";
+        pub degraded_reads: Counter
+            => "degraded_reads", "reads of a fragment that asked the other shards too";
+        pub stripes_made: Counter => "stripes_made", "stripes that this server has made as leader";
+        pub filled_bytes: Counter => "filled_bytes", "coded bytes that were replicated again";
+        pub overwrite_waits: Counter
+            => "overwrite_waits", "overwrites that waited until a full pool was coded again";
+        pub repaired_fragments: Counter
+            => "fragments_repaired", "missing or damaged fragments that were put again";
+        pub moved_bytes: Counter => "shard_moved_bytes", "bytes that were put into new shards";
+        pub deleted_fragments: Counter
+            => "fragments_deleted", "fragments deleted here, because no map names them";
+        pub shards: Gauge => "shards", "shards on this server";
         pub copysets: Gauge => "copysets", "replicas on this server";
         pub leaders: Gauge => "leaders", "replicas on this server that lead";
         pub pool_files: Gauge => "pool_files", "space ready for use, in chunks of 16 MiB";
@@ -193,6 +211,16 @@ impl Metrics {
         let labels = OpLabels { op: Text(op.name()) };
         self.request_seconds.get_or_create(&labels).observe(took.as_secs_f64());
         self.requests.get_or_create(&RequestLabels::of(op, result)).inc();
+    }
+
+    /// Counts an answered request to a shard.
+    pub fn answered_shard(&self, op: &'static str, fault: Option<Fault>) {
+        if op == ChunkOp::Read.name() && fault.is_none() {
+            self.done_shard_reads.inc();
+            return;
+        }
+        let outcome = Text(fault.map_or("done", Fault::name));
+        self.shard_requests.get_or_create(&RequestLabels { op: Text(op), outcome }).inc();
     }
 
     /// Counts a read that the fast path has answered with so many bytes.

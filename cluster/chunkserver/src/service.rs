@@ -1,4 +1,5 @@
-//! The wire listener: chunk requests from gateways, raft messages from peers.
+//! The wire listener: chunk requests from gateways, raft messages and requests to shards from
+//! peers.
 //!
 //! [`Service::run`] accepts connections from start to shutdown. Each chunk request is offered to
 //! [`fast_reads`] first, and else takes the general path. Must not know: what a request
@@ -14,6 +15,7 @@ use crate::denial::Denial;
 use crate::metrics::Metrics;
 use crate::replica::copyset::{Copyset, Outcome, Served};
 use crate::replica::registry::Copysets;
+use crate::shards::messages::ShardRequest;
 use bytes::Bytes;
 use fast_reads::{Call, FastReads, Left, SpareBuffers};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -200,6 +202,7 @@ impl Service {
                 Kind::ChunkRequest => {
                     running.extend(fast.offer(Call { frame, charge }).map(general))
                 }
+                Kind::ShardRequest => running.push(general(Left::Call(Call { frame, charge }))),
                 Kind::RaftRequest => self.copysets.host().handle_if(frame, &sender, |group| {
                     let copyset = CopysetId::new(group.0);
                     self.passes(rights.may_take_part(&self.copysets, copyset), &peer, copyset)
@@ -257,7 +260,10 @@ impl Service {
             Left::Reply(reply, charge) => (reply, charge),
             Left::Call(Call { frame, charge }) => {
                 let request = frame.request;
-                let (reply, payload) = self.answer(frame, peer, rights).await;
+                let (reply, payload) = match frame.kind {
+                    Kind::ShardRequest => Box::pin(self.answer_shard(frame, peer, rights)).await,
+                    _ => self.answer(frame, peer, rights).await,
+                };
                 let meta = reply.encode(sender.level());
                 let reply = Frame { kind: Kind::ChunkReply, request, meta, payload };
                 self.metrics.request_bytes.inc_by(reply.payload_bytes() as u64);
@@ -268,6 +274,24 @@ impl Service {
         let bytes = reply.payload_bytes();
         charge.reply(sender, reply).await;
         bytes
+    }
+
+    async fn answer_shard(&self, frame: Frame, peer: &Peer, rights: Rights) -> (Reply, Vec<Bytes>) {
+        let shards = self.copysets.shards();
+        let answer = match ShardRequest::decode(&frame.meta) {
+            Ok(asked) if self.passes(rights.may_ask_shard(shards, &asked), peer, asked.copyset) => {
+                shards.serve(asked, frame.into_payload()).await
+            }
+            // The next heartbeat may name it as a member.
+            Ok(_) => Err(Fault::Unavailable(Unavailable::Unreachable)),
+            Err(error) => {
+                if self.may_log_refusal() {
+                    tracing::warn!(%peer, %error, "shard request could not be decoded");
+                }
+                Err(Fault::Invalid(Invalid::Flags))
+            }
+        };
+        answer.map_or_else(|fault| (Reply::failed(fault), Vec::new()), |data| (Reply::DONE, data))
     }
 
     /// Checks what only the copyset knows about the request of a tenant's host.

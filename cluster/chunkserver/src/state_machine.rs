@@ -31,6 +31,7 @@ use spline_raft::{
     Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
     StateMachine,
 };
+use spline_types::coding::ShardTable;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CopysetId, Level};
 use std::io;
@@ -124,6 +125,8 @@ pub struct Shared {
     /// Counts the start and the end of each exchange of the state for that of a replica transfer.
     /// So it is odd during one.
     pub installs: AtomicU64,
+    /// Counts the stripes that were begun for chunks without one.
+    first_stripes: AtomicU64,
     /// Held while damaged blocks are repaired.
     pub repairing: tokio::sync::Mutex<()>,
     /// Takes the damage that a replica transfer finds. Set when the replica runs.
@@ -184,6 +187,7 @@ impl Shared {
             boot: boot_id(),
             begun: AtomicU64::default(),
             installs: AtomicU64::default(),
+            first_stripes: AtomicU64::default(),
             repairing: tokio::sync::Mutex::default(),
             repairer: OnceLock::new(),
             starved: AtomicBool::default(),
@@ -270,6 +274,21 @@ impl Shared {
     /// For each piece of a chunk, an index after which it has not changed on this replica.
     pub fn changed(&self, chunk: ChunkId) -> PieceIndexes {
         self.freshness().here(chunk)
+    }
+
+    /// An index after which no blocks have left their slots for a stripe.
+    pub fn last_coded(&self) -> u64 {
+        self.freshness().coded
+    }
+
+    /// The shards after the last applied entry.
+    pub fn shards(&self) -> ShardTable {
+        self.fence.read().expect("no panic under the lock").coding.table()
+    }
+
+    /// Whether it sends a replica transfer.
+    pub fn is_sending(&self) -> bool {
+        self.outgoing().iter().any(|pins| pins.strong_count() > 0)
     }
 
     fn freshness(&self) -> MutexGuard<'_, Freshness> {

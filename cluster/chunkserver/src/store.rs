@@ -4,7 +4,7 @@
 //!
 //! Modules in the order in which a write passes them: [`chunk_store`] (the chunks of one copyset) →
 //! [`chunk`] (its [`chunk_map`] has the [`part_layout`] of each part, its [`map_history`] says for
-//! which snapshots)
+//! which snapshots, and which blocks lie in a [`stripe`] instead)
 //! → [`slabs`] (which slots are free) → [`slot_io`] (write buffer, caches, flusher) →
 //! [`slab`] (the format of a file). [`resource_waits`] logs when work waits because the machine
 //! lacks something.
@@ -25,6 +25,7 @@ pub(crate) mod resource_waits;
 pub mod slab;
 pub mod slabs;
 pub mod slot_io;
+pub mod stripe;
 mod unmerged_chunks;
 
 pub use chunk::{Chunk, Merge};
@@ -36,7 +37,7 @@ pub use slot_io::{Miss, SlotIo};
 use prometheus_client::metrics::counter::Counter;
 use resource_waits::ShortageWaits;
 use spline_process::resource_shortage::Shortage;
-use spline_types::ClusterLevel;
+use spline_types::{ClusterLevel, Fault, Unavailable};
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -71,6 +72,19 @@ pub enum StoreError {
     /// The disk failed.
     #[error("disk failed: {0}")]
     Io(io::Error),
+}
+
+impl StoreError {
+    /// Only a lack of disk space becomes `NoSpace`. Any other shortage ends soon, or another server
+    /// has enough.
+    pub fn fault(self) -> Fault {
+        match self {
+            Self::Short(shortage) if shortage.is_room() => Fault::NoSpace,
+            Self::Short(_) | Self::Busy => Fault::Unavailable(Unavailable::Overloaded),
+            Self::Corrupt { .. } => Fault::Corrupt,
+            Self::Missed(_) | Self::Io(_) => Fault::Internal,
+        }
+    }
 }
 
 impl From<io::Error> for StoreError {

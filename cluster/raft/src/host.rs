@@ -327,6 +327,14 @@ impl RaftHost {
         self.0.peers.peer(node.host()).is_up()
     }
 
+    /// Counts a step of other work in the background against the limits of snapshots. It has moved
+    /// `bytes` in the time `taken`. Returns when the next step may begin.
+    pub fn pace(&self, bytes: usize, taken: Duration) -> tokio::time::Instant {
+        let (throttle, now) = (&self.0.throttle, tokio::time::Instant::now());
+        let has_clients = throttle.has_clients(self.0.metrics.client_requests(), now);
+        throttle.next_send_time(bytes, if has_clients { taken } else { Duration::ZERO }, now)
+    }
+
     /// Sets when this host's disk and links count as bad.
     pub fn set_thresholds(&self, thresholds: Thresholds) {
         self.0.health.set_thresholds(thresholds);

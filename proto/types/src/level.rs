@@ -63,6 +63,8 @@ impl Level {
     /// The metadata has mutes, webhooks, a login provider, group schedules, and the time of each
     /// volume's last backup. A restore may keep the evidence for a salvage.
     pub const OPERATIONS: Self = Self::SPACE;
+    /// Cold blocks may lie in stripes.
+    pub const CODING: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

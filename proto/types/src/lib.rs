@@ -10,6 +10,7 @@
 mod change_bits;
 mod chunk;
 mod clone_bitmap;
+pub mod coding;
 pub mod duration;
 mod fault;
 pub mod geometry;

@@ -77,6 +77,8 @@ pub enum Kind {
     Relay = 9,
     /// A message to or from a file server, in the payload. From version 7 on.
     File = 10,
+    /// A chunkserver's request to a shard. A chunk reply answers it. From version 8 on.
+    ShardRequest = 11,
 }
 
 impl Kind {
@@ -93,6 +95,7 @@ impl Kind {
             8 => Self::Refusal,
             9 => Self::Relay,
             10 => Self::File,
+            11 => Self::ShardRequest,
             _ => return None,
         })
     }

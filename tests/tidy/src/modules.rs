@@ -10,8 +10,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "cluster/chunkserver/src/",
-        "control compat service replica data_dir state_machine store metrics decline denial \
-         config blocking",
+        "control compat service replica shards data_dir state_machine store metrics decline \
+         denial config blocking",
     ),
     (
         "cluster/client/src/",

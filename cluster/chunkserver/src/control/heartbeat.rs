@@ -235,6 +235,8 @@ impl Heartbeat {
 
         let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         self.metrics.copysets.set(count(copysets.len()));
+        let shards = self.copysets.shards().held();
+        self.metrics.shards.set(count(shards.len()));
         self.metrics.leaders.set(count(copysets.iter().filter(|report| report.leader).count()));
         let chunks = |bytes: u64| i64::try_from(bytes / u64::from(CHUNK_BYTES)).unwrap_or(i64::MAX);
         self.metrics.pool_files.set(chunks(usage.free));
@@ -274,6 +276,7 @@ impl Heartbeat {
             level: disk.level.get(),
             scrub: self.scrub.progress(),
             copysets,
+            shards,
         }
     }
 }
@@ -314,7 +317,8 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
             report.learners = ids(status.learners);
         }
         let stored = shared.store.stored_bytes();
-        (report.usage, report.snapshot_bytes) = (Usage::whole(stored.volumes), stored.snapshots);
+        (report.coding, report.snapshot_bytes) = (copyset.coding_report(&stored), stored.snapshots);
+        report.usage = Usage { coded: stored.coded, ..Usage::whole(stored.volumes) };
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
         report.copied = copyset.group().copied_bytes();
         report.orders_done = orders.applied_era_orders(id);

@@ -9,6 +9,7 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
+use spline_types::coding::{CodingOrders, CodingReport, HeldShard};
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use spline_types::{LogPosition, TenantId};
@@ -49,6 +50,8 @@ pub(crate) struct Report {
     pub scrub: Progress,
     /// Its replicas.
     pub copysets: Vec<CopysetReport>,
+    /// Its shards.
+    pub shards: Vec<HeldShard>,
     /// Identify the lists that it has, so that they are not sent again.
     pub digests: Digests,
     /// No heartbeat of this process was answered yet.
@@ -71,6 +74,8 @@ pub(crate) struct Digests {
     pub book: u64,
     /// Of the assignments.
     pub assignments: u64,
+    /// Of the orders about coding.
+    pub coding: u64,
 }
 
 /// What a chunkserver reports about one replica.
@@ -115,6 +120,8 @@ pub(crate) struct CopysetReport {
     pub reclaimed: Vec<VolumeId>,
     /// Orders about snapshots that it has applied.
     pub orders_done: Vec<EraOrder>,
+    /// Its shards and stripes, if it has ever had shards.
+    pub coding: Option<CodingReport>,
 }
 
 /// What the metadata server orders in its answer.
@@ -148,7 +155,9 @@ pub(crate) struct Orders {
     pub level: Level,
     /// The check of all blocks that an operator has asked for.
     pub scrub: ScrubRequest,
-    /// Identify `book` and `assignments`. A list is left out if the report had its digest.
+    /// How its copysets code, and the shards that it should hold.
+    pub coding: CodingOrders,
+    /// Identify `book`, `assignments` and `coding`. A list is left out if the report had its digest.
     pub digests: Digests,
     /// Copysets whose usage the next report must have whole.
     pub usage_wanted: Vec<CopysetId>,
@@ -252,11 +261,18 @@ pub(crate) struct Usage {
     pub to: u64,
     /// Volumes and their bytes; 0 for one that is gone.
     pub pairs: Vec<(VolumeId, u64)>,
+    /// The coded bytes of all volumes that have any, sorted.
+    pub coded: Vec<(VolumeId, u64)>,
 }
 
 impl Usage {
     /// The whole usage, from pairs that are sorted by volume.
     pub(crate) fn whole(pairs: Vec<(VolumeId, u64)>) -> Self {
-        Self { stored: pairs.iter().map(|(_, bytes)| bytes).sum(), from: 0, to: 0, pairs }
+        Self { stored: pairs.iter().map(|(_, bytes)| bytes).sum(), pairs, ..Self::default() }
+    }
+
+    /// The coded bytes of a volume.
+    pub(crate) fn coded_of(&self, volume: VolumeId) -> u64 {
+        self.coded.binary_search_by_key(&volume, |pair| pair.0).map_or(0, |at| self.coded[at].1)
     }
 }

@@ -1,5 +1,5 @@
-//! Executes the orders that come back with a heartbeat: creates and deletes replicas, changes
-//! members and leaders, removes deleted volumes, and logs orders about snapshots
+//! Executes the orders that come back with a heartbeat: creates and deletes replicas and shards,
+//! changes members and leaders, removes deleted volumes, and logs orders about snapshots
 //! ([`snapshot_orders`]).
 //!
 //! Called by the heartbeat, which reports the [`OrderStatus`]. The metadata server repeats an order
@@ -192,6 +192,11 @@ impl OrderExecutor {
         self.save_and_raise_level(seen, orders.level).await;
 
         self.scrub.ask(orders.scrub);
+        if orders.digests.coding != had.coding {
+            self.server.coding.send_replace(Arc::new(orders.coding));
+        }
+        let coding = Arc::clone(&self.server.coding.borrow());
+        self.copysets.shards().follow(&coding).await;
 
         self.remove(&orders.removed);
         self.copysets.retire_damaged().await;

@@ -5,6 +5,8 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
+mod coded_blocks;
+pub(crate) mod coding;
 pub mod fast_read;
 mod freeing;
 mod local_reads;
@@ -23,7 +25,9 @@ use crate::state_machine::fence::FenceTable;
 use crate::store::{MapId, StoreError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use coding::CodingProgress;
 use local_reads::Succession;
+use reads::ReadError;
 use space::Admission;
 use spline_process::clock::Moment;
 use spline_raft::{Group, GroupStatus, HostId, NodeId, ProposeError, RaftError, ReadLease, Role};
@@ -104,8 +108,9 @@ pub struct Copyset {
     /// Held while an epoch or a seal is logged, so that many reads log it only once.
     fencing: tokio::sync::Mutex<()>,
     grants: Mutex<Grants>,
-    /// Replicas that were asked to lead because a block is damaged here. Held while leadership is
-    /// transferred.
+    coding: CodingProgress,
+    /// Replicas that were asked to lead because data can not be read here. Held while leadership
+    /// is transferred.
     asked_for_data: tokio::sync::Mutex<TransferAttempts>,
     /// Replicas that were asked to lead because the disk is full here. Held while leadership is
     /// transferred.
@@ -133,6 +138,7 @@ impl Copyset {
             inflight: Semaphore::new(INFLIGHT_REQUESTS),
             fencing: tokio::sync::Mutex::new(()),
             grants: Mutex::default(),
+            coding: CodingProgress::default(),
             asked_for_data: tokio::sync::Mutex::default(),
             asked_for_room: tokio::sync::Mutex::default(),
         }
@@ -203,7 +209,7 @@ impl Copyset {
             ChunkOp::Peek if !payload.is_empty() => {
                 let asked = HashRequest::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
                 let hashes = Box::pin(self.hashes(repair::peeked(&command), asked)).await;
-                Ok(Outcome::Data(vec![hashes.map_err(fault_of_store)?.encode()]))
+                Ok(Outcome::Data(vec![hashes.map_err(StoreError::fault)?.encode()]))
             }
             ChunkOp::Peek
                 if command.range.length() == 0 && command.range.offset() == repair::ASK_DIGEST =>
@@ -221,7 +227,7 @@ impl Copyset {
                 let read =
                     Box::pin(repair::read(&self.shared, repair::peeked(&command), command.range))
                         .await;
-                read.map_err(fault_of_store)?
+                read.map_err(StoreError::fault)?
                     .map(|data| Outcome::Data(vec![data]))
                     .ok_or(Fault::Invalid(Invalid::Gone))
             }
@@ -294,6 +300,11 @@ impl Copyset {
         repair::reaches(&self.shared, &self.server, peer).await
     }
 
+    /// How far a peer has applied the log, if it answers. Any chunk will do.
+    async fn progress_of(&self, peer: NodeId, chunk: MapId) -> Option<Progress> {
+        repair::progress_of(&self.shared, &self.server.caller(peer)?, chunk).await.ok()
+    }
+
     /// As [`repair::peek`].
     pub async fn peek(&self, peer: NodeId, chunk: MapId) -> Option<repair::Peek> {
         repair::peek(&self.shared, &self.server, peer, chunk).await
@@ -352,6 +363,7 @@ impl Copyset {
         if !misses.is_empty() {
             Box::pin(self.shared.read_ahead(misses)).await;
         }
+        self.fill_edges(&command).await?;
         self.propose_after(Command::Chunk(command), payload, terms.ended)
             .await
             .map(|()| Outcome::Done)
@@ -371,7 +383,12 @@ impl Copyset {
                     }
                     let outcome = match outcome {
                         Ok(outcome) => outcome?,
-                        Err(error) => return Err(Box::pin(self.read_failed(&command, error)).await),
+                        Err(ReadError::Store(error)) => {
+                            return Err(Box::pin(self.read_failed(&command, error)).await);
+                        }
+                        Err(ReadError::Stripe(error)) => {
+                            return Err(Box::pin(self.fault_of_stripe(error)).await);
+                        }
                     };
                     return Ok(Served { outcome, grant: self.grant(&command, terms.mode, &lease) });
                 }
@@ -409,13 +426,17 @@ impl Copyset {
     async fn read_repairing(
         &self,
         command: ChunkCommand,
-    ) -> Result<Result<Outcome, Fault>, StoreError> {
+    ) -> Result<Result<Outcome, Fault>, ReadError> {
         let later = Fault::Unavailable(Unavailable::Overloaded);
-        let mut outcome = reads::answer(&self.shared.store, &command).await;
+        let mut outcome = reads::answer(&self.shared.store, self, &command).await;
         for _ in 0..REPAIRS {
-            let Err(StoreError::Corrupt { chunk, block }) = outcome else { break };
+            let Err(ReadError::Store(StoreError::Corrupt { chunk, block })) = outcome else {
+                break;
+            };
             match Box::pin(self.repair(chunk, block)).await {
-                Ok(()) => outcome = Box::pin(reads::answer(&self.shared.store, &command)).await,
+                Ok(()) => {
+                    outcome = Box::pin(reads::answer(&self.shared.store, self, &command)).await
+                }
                 // A replica that lags could not lead in place of this one, and the data may not be
                 // lost.
                 Err(RepairFailure::NotYet) => return Ok(Err(later)),
@@ -442,36 +463,29 @@ impl Copyset {
                 %error,
                 "could not read a chunk"
             );
-            return fault_of_store(error);
+            return error.fault();
         }
 
+        self.hand_over_for_data("a block is damaged here").await.unwrap_or(Fault::Corrupt)
+    }
+
+    /// Asks a replica to lead that was not asked recently. Returns the answer for a request that
+    /// has failed here; `None` if there is no such replica.
+    async fn hand_over_for_data(&self, why: &'static str) -> Option<Fault> {
         let mut attempts = self.asked_for_data.lock().await;
         // Several reads may fail together. The first of them has then transferred leadership
         // already.
-        if self.group.status().role != Role::Leader {
-            return Fault::Unavailable(Unavailable::NotLeader);
-        }
-        let Some(next) = attempts.next_new(self.transfer_targets(), Instant::now()) else {
-            return Fault::Corrupt;
-        };
-
-        let copyset = self.shared.copyset;
-        match self.group.transfer_leadership(next).await {
-            Ok(()) => {
-                tracing::warn!(
-                    %copyset, to = %next, "leadership handed over because a block is damaged here"
-                );
-            }
-            Err(error) => {
-                tracing::warn!(
-                    %copyset,
-                    to = %next,
-                    %error,
-                    "a block is damaged here, but leadership could not be handed over"
-                );
+        if self.group.status().role == Role::Leader {
+            let to = attempts.next_new(self.transfer_targets(), Instant::now())?;
+            let copyset = self.shared.copyset;
+            match self.group.transfer_leadership(to).await {
+                Ok(()) => tracing::warn!(%copyset, %to, "leadership handed over because {why}"),
+                Err(error) => {
+                    tracing::warn!(%copyset, %to, %error, "{why}, but leadership could not be handed over");
+                }
             }
         }
-        Fault::Unavailable(Unavailable::NotLeader)
+        Some(Fault::Unavailable(Unavailable::NotLeader))
     }
 
     /// Hands leadership to a replica whose chunkserver `has_room`, if there is one.
@@ -541,17 +555,6 @@ pub fn node_of(replica: ReplicaId) -> NodeId {
 /// Returns the raft host of a chunkserver.
 pub fn host_of(id: ChunkserverId) -> HostId {
     HostId(id.get())
-}
-
-/// Only a lack of disk space becomes `NoSpace`. Any other shortage ends soon, or another server has
-/// enough.
-fn fault_of_store(error: StoreError) -> Fault {
-    match error {
-        StoreError::Short(shortage) if shortage.is_room() => Fault::NoSpace,
-        StoreError::Short(_) | StoreError::Busy => Fault::Unavailable(Unavailable::Overloaded),
-        StoreError::Corrupt { .. } => Fault::Corrupt,
-        StoreError::Missed(_) | StoreError::Io(_) => Fault::Internal,
-    }
 }
 
 fn fault_of(error: ProposeError) -> Fault {

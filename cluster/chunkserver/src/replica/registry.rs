@@ -11,8 +11,9 @@ pub(crate) mod directories;
 
 use crate::blocking::blocking;
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Copyset, node_of};
+use crate::replica::copyset::{Copyset, coding, node_of};
 use crate::replica::server_state::ServerState;
+use crate::shards::shard_store::ShardStore;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
 use crate::state_machine::transfer::{TransferAdmission, supervise};
 use crate::state_machine::{CopysetMachine, ReplicaFiles, Shared};
@@ -56,6 +57,7 @@ pub struct Copysets {
     server: Arc<ServerState>,
     metrics: Arc<Metrics>,
     admission: Arc<TransferAdmission>,
+    shards: Arc<ShardStore>,
     dir: PathBuf,
     /// The id of this server.
     id: ChunkserverId,
@@ -85,7 +87,10 @@ impl Copysets {
         id: ChunkserverId,
     ) -> Self {
         let admission = Arc::new(TransferAdmission::new(disk.slabs.usage().spare));
+        let shards = Arc::new(ShardStore::new(&dir, Arc::clone(&disk), Arc::clone(&metrics)));
+        server.shards.attach(&shards);
         Self {
+            shards,
             host,
             disk,
             server,
@@ -102,8 +107,8 @@ impl Copysets {
         }
     }
 
-    /// Reads the files of the newest replica of each copyset, and claims their slots. Then the
-    /// others can be used. Blocks.
+    /// Reads the files of the shards and of each copyset's newest replica, and claims their slots.
+    /// Then the others can be used. Blocks.
     ///
     /// # Errors
     /// If the directory can not be read.
@@ -113,7 +118,7 @@ impl Copysets {
         let replicas =
             Vec::from_iter(replicas.into_iter().filter(|(id, number)| !self.is_gone(*id, *number)));
 
-        let all_known = AtomicBool::new(true);
+        let all_known = AtomicBool::new(self.shards.claim_slots()?);
         let load = |&(id, number): &(CopysetId, u32)| {
             if let Err(error) = self.load_found(id, number) {
                 tracing::error!(
@@ -415,6 +420,11 @@ impl Copysets {
         &self.admission
     }
 
+    /// The shards on the same disk.
+    pub fn shards(&self) -> &Arc<ShardStore> {
+        &self.shards
+    }
+
     /// The raft host of all replicas.
     pub fn host(&self) -> &RaftHost {
         &self.host
@@ -480,6 +490,7 @@ impl Copysets {
         shared.replay_until.store(until, Ordering::Release);
         tokio::spawn(supervise(Arc::clone(&shared)));
         let copyset = Arc::new(Copyset::new(shared, group, Arc::clone(&self.server)));
+        tokio::spawn(coding::run(Arc::clone(&copyset)));
         self.idle().remove(&key);
         self.running.write().expect("no panic under the lock").insert(id, Arc::clone(&copyset));
         Ok(copyset)

@@ -86,8 +86,8 @@ pub struct Progress {
 pub struct Peek {
     /// What was applied before the digest was taken, and begun after.
     pub progress: Progress,
-    /// As [`crate::store::Chunk::content_digest`], with the clone bitmap mixed in, and 0 if there
-    /// is no chunk.
+    /// As [`crate::store::Chunk::content_digest`], with the clone bitmap and the coded blocks mixed
+    /// in, and 0 if there is no chunk.
     pub digest: u64,
 }
 
@@ -124,9 +124,16 @@ impl Peek {
 
 async fn digest_of(chunk: &Chunk) -> Option<u64> {
     let map = chunk.map();
-    let bitmap: Vec<_> =
+    let mut bits: Vec<_> =
         map.history.bitmap.iter().flat_map(|bitmap| bitmap.0).flat_map(u64::to_le_bytes).collect();
-    Some(chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&bitmap)))
+    if let Some(coded) = &map.history.coded {
+        coded.stripe.encode(&mut bits);
+        coded.blocks.encode(&mut bits);
+    }
+
+    // The digest reads the map again, which may have changed by then.
+    let digest = chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&bits));
+    (chunk.map().history.coded == map.history.coded).then_some(digest)
 }
 
 /// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
@@ -134,7 +141,7 @@ pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
     if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
 }
 
-/// Reads for a peer, whatever the clone bitmap says. `None` if the map is not kept here, not yet or
+/// Reads slots for a peer, whatever the clone bitmap says. `None` if the map is not kept here, not yet or
 /// no longer.
 ///
 /// # Errors
@@ -416,7 +423,7 @@ impl Damage<'_> {
 }
 
 /// Asks a peer how far it has applied the log. Any chunk will do.
-async fn progress_of(
+pub(super) async fn progress_of(
     shared: &Shared,
     peer: &Caller,
     key: MapId,

@@ -7,7 +7,8 @@
 //!
 //! Every replica checks its own blocks. The leader also compares each chunk with the other
 //! replicas. What remains wrong is reported until a later check finds it sound. The maps that
-//! snapshots keep are checked like chunks, and a slot that they share is read once.
+//! snapshots keep are checked like chunks, and a slot that they share is read once. The leader also
+//! checks all fragments of each stripe.
 
 mod checked_slots;
 mod comparison;
@@ -19,13 +20,16 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::replica::repair::HashRequest;
+use crate::shards::stripes::{Checked, StripeError};
 use crate::store::chunk_map::{PARTS, Parts, parts_of};
 use crate::store::part_hash::HashMethod;
+use crate::store::stripe::StripeId;
 use crate::store::{Chunk, MapId};
 use checked_slots::CheckedSlots;
 use comparison::{bytes_differ, checksums_differ};
 use findings::Findings;
 use spline_raft::{NodeId, Role};
+use spline_types::coding::SHARDS;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
@@ -109,6 +113,8 @@ struct Pass {
     /// Until when to wait for replicas that still apply their logs again.
     patient_until: Instant,
     seen: CheckedSlots,
+    /// The stripe that was checked last. The maps that share it follow one another.
+    stripe: Option<StripeId>,
 }
 
 /// What is read of a map to compare it: what was checked, so that a shared slot counts once.
@@ -122,7 +128,7 @@ struct ComparedParts {
 impl ComparedParts {
     fn of(chunk: &Chunk, runs: &[Range<u32>]) -> Self {
         let map = chunk.map();
-        let holes = (0..PARTS).filter(|part| map.blocks(*part) == 0);
+        let holes = (0..PARTS).filter(|part| map.blocks_in_slots(*part) == 0);
         let blocks: u64 = runs.iter().map(|run| chunk.present(run)).sum();
         Self {
             parts: runs.iter().flat_map(parts_of).chain(holes).collect(),
@@ -239,6 +245,7 @@ impl Scrub {
             silent: HashMap::new(),
             patient_until: Instant::now() + REPLAY_LIMIT,
             seen: CheckedSlots::default(),
+            stripe: None,
         };
         let mut is_full = wanted.volume.is_none();
 
@@ -354,7 +361,51 @@ impl Scrub {
         found.checked = all.saturating_sub(found.unread);
         (found.differing, found.uncompared) =
             self.compare(id, copyset, chunk.key(), read, pass).await;
+        self.check_stripe(copyset, chunk, pass, &mut found).await;
         found
+    }
+
+    /// A fragment counts as one block, and a shard that does not answer as a replica.
+    async fn check_stripe(
+        &self,
+        copyset: &Copyset,
+        chunk: &Chunk,
+        pass: &mut Pass,
+        found: &mut Progress,
+    ) {
+        let map = chunk.map();
+        let Some(coded) = &map.history.coded else { return };
+        let stripe = &coded.stripe;
+        if pass.stripe.replace(stripe.id) == Some(stripe.id) {
+            return;
+        }
+        found.checked += u64::from((map.data_parts() - map.parts_in_slots()) * CHUNK_PART_BYTES);
+        let is_leader = || copyset.group().status().role == Role::Leader;
+        let Some(stripes) = copyset.stripes(copyset.shared().shards()).filter(|_| is_leader())
+        else {
+            return;
+        };
+
+        pass.take(u64::from(stripe.fragment_blocks() * CHUNK_BLOCK_BYTES) * SHARDS as u64).await;
+        let _memory = self.copysets.server().stripe_permits.acquire().await;
+        let checked = stripes.check(stripe).await;
+        // Its fragments may have been deleted meanwhile.
+        let is_named = copyset.shared().keeps(chunk.key())
+            && copyset.is_coded_so(chunk.key(), coded)
+            && copyset.shared().shards().shards == Some(stripes.shards);
+        match checked {
+            _ if !is_named || !is_leader() => {}
+            Ok(Checked { damaged, repaired, unchecked }) => {
+                found.damaged += damaged;
+                found.repaired += repaired;
+                found.uncompared += unchecked;
+            }
+            Err(StripeError::Unreachable) => found.uncompared += 1,
+            Err(StripeError::Damaged) => {
+                found.damaged += 1;
+                copyset.suspect(stripe.id);
+            }
+        }
     }
 
     /// Compares a chunk with the other replicas. Returns how many have other data, and how many

@@ -2,9 +2,11 @@
 
 pub(crate) mod space_estimates;
 
+use crate::shards::client::ShardClient;
 use arc_swap::ArcSwap;
 use space_estimates::{Holder, ReportedFills, SpaceEstimates};
 use spline_raft::{Address, HostId, NodeId, RaftHost};
+use spline_types::coding::CodingOrders;
 use spline_types::lock::Mutex;
 use spline_types::space::Fill;
 use spline_types::{ChunkserverId, Fault, TenantId, Unavailable};
@@ -12,7 +14,7 @@ use spline_wire::{Caller, Greeting, Identity, Party};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 /// State that all copysets of a server share.
 pub struct ServerState {
@@ -35,7 +37,15 @@ pub struct ServerState {
     /// What those reports may still lack.
     pub(crate) space: Mutex<SpaceEstimates>,
     /// Addresses and identities of the peers, as the metadata server last said.
-    pub book: ArcSwap<HashMap<HostId, Address>>,
+    pub book: Arc<ArcSwap<HashMap<HostId, Address>>>,
+    /// The way to the shards.
+    pub shards: ShardClient,
+    /// How copysets are to code, as the metadata server last said.
+    pub coding: watch::Sender<Arc<CodingOrders>>,
+    /// One permit for each stripe that work in the background may have in memory.
+    pub(crate) stripe_permits: Semaphore,
+    /// For the simulation, whose volumes are too small for any gain: chunks are coded without one.
+    pub codes_without_gain: bool,
     /// The identity of this server.
     pub identity: Identity,
     /// Held while a lost chunk is copied from a peer, so that only one is copied at a time.
@@ -45,6 +55,8 @@ pub struct ServerState {
     pub freeing: tokio::sync::Mutex<()>,
 }
 
+/// Each takes up to 64 MiB of memory.
+const STRIPES_AT_ONCE: usize = 2;
 /// Most maps of one tenant: those of 16 TiB. A map without data takes memory too.
 const TENANT_MAPS_MAX: usize = 1 << 20;
 
@@ -91,7 +103,12 @@ impl ServerState {
 
     /// Makes the state of a server without requests. No chunkserver is known to be full.
     pub fn new(host: RaftHost, identity: Identity) -> Self {
+        let book = Arc::default();
         Self {
+            shards: ShardClient::new(identity.clone(), Arc::clone(&book)),
+            coding: watch::Sender::default(),
+            stripe_permits: Semaphore::new(STRIPES_AT_ONCE),
+            codes_without_gain: false,
             host,
             budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
             full: ArcSwap::default(),
@@ -101,7 +118,7 @@ impl ServerState {
             tenants_at_map_limit: ArcSwap::default(),
             fills: ArcSwap::from_pointee(ReportedFills::new(HashMap::new(), Instant::now())),
             space: Mutex::default(),
-            book: ArcSwap::default(),
+            book,
             identity,
             restoring: tokio::sync::Mutex::default(),
             freeing: tokio::sync::Mutex::default(),

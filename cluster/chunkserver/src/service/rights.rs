@@ -5,6 +5,8 @@
 
 use crate::denial::Denial;
 use crate::replica::registry::Copysets;
+use crate::shards::messages::{ShardOp, ShardRequest};
+use crate::shards::shard_store::ShardStore;
 use spline_trust::{Peer, Refusal, Role, Trust};
 use spline_types::space::SpacePriority;
 use spline_types::{Access, ChunkCommand, ChunkOp, ChunkserverId, CopysetId, TenantId};
@@ -29,7 +31,7 @@ pub(crate) enum Rights {
     /// Asks which blocks differ between snapshots, but gets no data.
     Mds,
     /// Raft, and a look at a replica to repair or compare its own, in the copysets of which it is a
-    /// member.
+    /// member. Requests to shards.
     Chunkserver(ChunkserverId),
 }
 
@@ -90,6 +92,25 @@ impl Rights {
             Self::Worker if is_for_workers(command) => Ok(()),
             Self::Mds if command.op == ChunkOp::Diff => Ok(()),
             Self::Chunkserver(_) | Self::Worker | Self::Mds => Err(Denial::WrongRole),
+        }
+    }
+
+    /// Checks a request to a shard. Any chunkserver that knows a stripe's random id may read it, so
+    /// reads outlive the metadata servers.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub(crate) fn may_ask_shard(
+        self,
+        shards: &ShardStore,
+        request: &ShardRequest,
+    ) -> Result<(), Denial> {
+        match self {
+            Self::All => Ok(()),
+            Self::Gateway | Self::Tenant(_) | Self::Worker | Self::Mds => Err(Denial::WrongRole),
+            Self::Chunkserver(_) if matches!(request.op, ShardOp::Read(..)) => Ok(()),
+            Self::Chunkserver(id) if shards.has_member(request.copyset, id) => Ok(()),
+            Self::Chunkserver(_) => Err(Denial::ForeignGroup),
         }
     }
 

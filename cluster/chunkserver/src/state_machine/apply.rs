@@ -5,21 +5,23 @@
 
 use super::{CopysetMachine, SHORT_RETRY, Shared, Work, patiently};
 use crate::state_machine::blobs;
-use crate::state_machine::command::{Command, decode_eras, fits};
+use crate::state_machine::command::{Command, decode_eras, filled_range, fits};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::fence::eras::LivingSnapshots;
 use crate::store::chunk_map::parts_of;
-use crate::store::chunk_store::{Change, PartsInSlots, Steps};
+use crate::store::chunk_store::{Change, NewStripe, PartsInSlots, Steps};
+use crate::store::stripe::StripeId;
 use crate::store::{MapId, Merge, MergeObstacle, StoreError};
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{
-    ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault, Invalid, Level,
-    VolumeId,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault,
+    Invalid, Level, VolumeId,
 };
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -52,6 +54,7 @@ impl CopysetMachine {
             // Only its edges are written.
             Ok(Command::Chunk(ChunkCommand { op: ChunkOp::Discard, .. })) => 2,
             Ok(Command::Chunk(command)) => parts_of(&CloneBitmap::blocks_of(command.range)).len(),
+            Ok(Command::Fill { first, .. }) => filled_parts(first, logged).len(),
             _ => 0,
         };
         let slots = entry.iter().map(slots_max).sum::<usize>() as u64;
@@ -100,6 +103,11 @@ impl CopysetMachine {
             let command = Command::decode(&logged.meta);
             if let Ok(Command::Seal { volume, era }) = command {
                 fence.enter(volume, era);
+            }
+            if let Ok(Command::Fill { chunk, first, .. }) = command {
+                let map = self.shared.store.get(chunk).map(|it| it.map()).unwrap_or_default();
+                let new = filled_parts(first, logged).filter(|it| map.blocks_in_slots(*it) == 0);
+                parts.extend(new.map(|part| (chunk, part, Era::default())));
             }
             let Ok(Command::Chunk(command)) = command else { continue };
             let Ok(now) = fence.admit(&command) else { continue };
@@ -160,7 +168,62 @@ impl CopysetMachine {
             Command::RollBack { volume, snapshot, epoch, era } => {
                 Box::pin(self.roll_back(position.index, volume, snapshot, epoch, era)).await
             }
+            Command::Begin(pending) => {
+                if pending.is_some_and(|it| !self.shared.store.has_stripe(it.chunk)) {
+                    self.shared.first_stripes.fetch_add(1, Ordering::SeqCst);
+                }
+                self.fence(|fence| fence.coding.begin(pending));
+                Ok(Ok(()))
+            }
+            Command::Finish(chunk) => {
+                let new = NewStripe::decode(&logged.payload);
+                let new = new.map_err(|error| invalid(error.to_string()))?;
+                Ok(self.finish(position.index, chunk, &new))
+            }
+            Command::Fill { chunk, stripe, first } => {
+                let range = filled_range(first, &logged.payload);
+                let range = range.ok_or_else(|| invalid("a fill has no whole blocks".into()))?;
+                Box::pin(self.fill(position.index, chunk, stripe, range, logged)).await
+            }
+            Command::SetShards(table) => {
+                self.fence(|fence| fence.coding.set_table(table, position.index));
+                Ok(Ok(()))
+            }
         }
+    }
+
+    /// The answer is `Gone` if the stripe was cancelled.
+    fn finish(&self, index: u64, chunk: ChunkId, new: &NewStripe) -> Result<(), Fault> {
+        let changed = self.fence(|fence| fence.coding.finish(chunk, new.stripe.id));
+        let changed = changed.ok_or(Fault::Invalid(Invalid::Gone))?;
+
+        self.shared.freshness().coded = index;
+        let living = self.shared.living_snapshots(chunk.volume);
+        let store = &self.shared.store;
+        let is_adopted = store.adopt_stripe(chunk, new, changed, |era| living.newest_before(era));
+        self.shared.ask_for_freeing();
+        is_adopted.then_some(()).ok_or(Fault::Internal)
+    }
+
+    async fn fill(
+        &self,
+        index: u64,
+        chunk: ChunkId,
+        stripe: StripeId,
+        range: ChunkRange,
+        logged: &LogCommand,
+    ) -> ApplyResult {
+        let store = &self.shared.store;
+        if store.has(chunk) {
+            self.shared.freshness().note(chunk, range, index);
+        }
+
+        let io = &store.disk().io;
+        let fill = || async {
+            io.until_room(false).await?;
+            io.retry(|| store.fill(chunk, stripe, range, &logged.payload)).await
+        };
+        patiently(&self.shared, Work::Entry, fill).await.map(Ok)
     }
 
     async fn change(&self, index: u64, command: ChunkCommand, logged: &LogCommand) -> ApplyResult {
@@ -261,6 +324,11 @@ impl Shared {
             self.freed.notify_one();
         }
     }
+}
+
+/// The parts that a fill may write.
+fn filled_parts(first: u32, logged: &LogCommand) -> Range<usize> {
+    filled_range(first, &logged.payload).map_or(0..0, |it| parts_of(&CloneBitmap::blocks_of(it)))
 }
 
 /// The whole parts of an entry's data, if the log has put them into slots.

@@ -19,7 +19,8 @@
 //! file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running
 //! replica writes tag 4. Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume
 //! was cut: count u32, (volume u64, era u64, first era that the list does not know u64, snapshot,
-//! epoch and era of the last rollback or zeros 3 x u64, count u32, (living snapshot u64)*)*.
+//! epoch and era of the last rollback or zeros 3 x u64, count u32, (living snapshot u64)*)*. Tag 8,
+//! only if the copyset has had shards: its [state of coding](super::fence::coding).
 //!
 //! Versions 1 and 2 were written where each chunk had a file of its own. [`crate::compat`] reads
 //! them.
@@ -27,6 +28,7 @@
 pub(crate) mod map_file;
 
 use super::last_change::ChunkIndexes;
+use crate::state_machine::fence::coding::CodingState;
 use crate::state_machine::fence::eras::{Eras, LivingSnapshots};
 use crate::state_machine::fence::{FenceTable, Mark};
 use crate::store::checksum::crc32c;
@@ -44,6 +46,7 @@ use std::sync::Arc;
 
 /// Versions of the file.
 const VERSIONS: Versions = Versions::new(&[
+    (5, Level::CODING),    // coded blocks, shards
     (4, Level::REDIRECTS), // split parts, change bits
     (MAPS, Level::FIRST),  // maps
     (2, Level::FIRST),     // sections
@@ -59,6 +62,8 @@ const CHUNKS: u32 = 2;
 const MAP_FILE: u32 = 4;
 /// Tag of the section with eras and living snapshots.
 const ERAS: u32 = 6;
+/// Tag of the section with the shards and the pending stripe.
+const CODING: u32 = 8;
 /// Marks a kept map. No map begins with this byte.
 const KEPT: u8 = 0x80;
 /// Name of the file in the copyset's directory.
@@ -128,22 +133,31 @@ impl Meta {
         self.encode_with((CHUNKS, &chunks), copyset, level)
     }
 
+    /// The log may bring shards before the heartbeat tells their level.
+    fn least_level(&self, level: Level) -> Level {
+        if self.fence.coding.is_unused() { level } else { level.max(Level::CODING) }
+    }
+
     /// `maps` is the section that has the chunks or names them.
     fn encode_with(&self, maps: (u32, &[u8]), copyset: CopysetId, level: Level) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_slice(MAGIC);
-        out.put_u32_le(VERSIONS.at(level));
+        out.put_u32_le(VERSIONS.at(self.least_level(level)));
         out.put_u32_le(copyset.get());
         put_position(&mut out, self.position);
         put_count(&mut out, self.membership.len());
         out.put_slice(&self.membership);
         put_fence(&mut out, &self.fence);
 
-        let mut eras = Vec::new();
+        let (mut eras, mut coding) = (Vec::new(), Vec::new());
         let mut sections = vec![(BOOT, &self.boot[..]), maps];
         if !self.fence.eras().is_empty() {
             put_eras(&mut eras, &self.fence);
             sections.push((ERAS, &eras));
+        }
+        if !self.fence.coding.is_unused() {
+            self.fence.coding.encode(&mut coding);
+            sections.push((CODING, &coding));
         }
         put_count(&mut out, sections.len());
         for (tag, content) in sections {
@@ -223,6 +237,10 @@ impl Meta {
                 BOOT => self.boot = Bytes::copy_from_slice(section),
                 CHUNKS => self.maps = take_maps(&mut section)?,
                 ERAS => take_eras(&mut section, &mut self.fence)?,
+                CODING => {
+                    self.fence.coding =
+                        CodingState::decode(&mut section).map_err(|_| "too short")?;
+                }
                 MAP_FILE => {
                     let mut number = || section.try_get_u64_le().map_err(|_| "too short");
                     prefix = Prefix { number: number()?, bytes: number()? };
@@ -250,7 +268,7 @@ impl Meta {
         level: Level,
     ) -> io::Result<()> {
         let Prefix { number, bytes } =
-            map_file.store(&self.maps, freshness, dir, copyset, level)?;
+            map_file.store(&self.maps, freshness, dir, copyset, self.least_level(level))?;
         let section = [number, bytes].map(u64::to_le_bytes).concat();
         let bytes = self.encode_with((MAP_FILE, &section), copyset, level);
         replace_durably(&dir.join(FILE_NAME), &bytes, Options::default())?;

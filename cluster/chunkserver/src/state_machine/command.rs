@@ -11,17 +11,31 @@
 //! - Kind 4, seal: volume u64 | era u64.
 //! - Kind 5, living snapshots: volume u64 | before u64. The payload has an era u64 for each.
 //! - Kind 6, roll back: volume u64 | snapshot u64 | epoch u64 | era u64.
+//! - Kind 7, begin: a [pending stripe](super::fence::coding), or nothing.
+//! - Kind 8, finish: volume u64 | chunk index u64. The payload is a [`NewStripe`].
+//! - Kind 9, fill: volume u64 | chunk index u64 | stripe id u64 | first block u64. The payload has
+//!   whole blocks.
+//! - Kind 10, set shards: a [table](super::fence::coding).
+//!
+//! [`NewStripe`]: crate::store::chunk_store::NewStripe
 //!
 //! Answer: fault u16 as numbered by `spline_wire::fault_codes`; 0 means done. Answers are never
 //! stored.
 
+use super::fence::coding::{PendingStripe, put_table, take_table};
+use crate::store::stripe::StripeId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_raft::{Answer, LogCommand};
+use spline_types::coding::ShardTable;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
-use spline_types::{ChunkCommand, ChunkOp, Epoch, Era, Fault, Level, Versions, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Era, Fault, Level, Versions,
+    VolumeId,
+};
 
 /// Versions of the encoding.
 const VERSIONS: Versions = Versions::new(&[
+    (3, Level::CODING),    // begin, finish, fill, set shards
     (2, Level::SNAPSHOTS), // seal, living snapshots, roll back
     (1, Level::FIRST),     // chunk, fence, delete volume
 ]);
@@ -32,6 +46,10 @@ const DELETE_VOLUME: u8 = 3;
 const SEAL: u8 = 4;
 const LIVING: u8 = 5;
 const ROLL_BACK: u8 = 6;
+const BEGIN: u8 = 7;
+const FINISH: u8 = 8;
+const FILL: u8 = 9;
+const SET_SHARDS: u8 = 10;
 
 /// A command of a copyset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +90,21 @@ pub enum Command {
         /// The era that this change belongs to.
         era: Era,
     },
+    /// Cancels the pending stripe, and may make another one pending.
+    Begin(Option<PendingStripe>),
+    /// The pending stripe of this chunk is stored. The payload says what it has.
+    Finish(ChunkId),
+    /// Writes blocks to slots, as far as the living map still has them in this stripe.
+    Fill {
+        /// The chunk.
+        chunk: ChunkId,
+        /// The stripe from which the payload was read.
+        stripe: StripeId,
+        /// The first block of the payload.
+        first: u32,
+    },
+    /// Names the copyset's shards. They have the fragments of all stripes.
+    SetShards(ShardTable),
 }
 
 impl Command {
@@ -82,6 +115,9 @@ impl Command {
             Self::Chunk(command) => spline_wire::chunk_messages::level_of(command),
             Self::Fence { .. } | Self::DeleteVolume(_) => Level::FIRST,
             Self::Seal { .. } | Self::Living { .. } | Self::RollBack { .. } => Level::SNAPSHOTS,
+            Self::Begin(_) | Self::Finish(_) | Self::Fill { .. } | Self::SetShards(_) => {
+                Level::CODING
+            }
         }
     }
 
@@ -105,6 +141,21 @@ impl Command {
             Self::RollBack { volume, snapshot, epoch, era } => {
                 put(ROLL_BACK, &[volume.get(), snapshot.get(), epoch.get(), era.get()]);
             }
+            Self::Begin(pending) => {
+                put(BEGIN, &[]);
+                pending.iter().for_each(|pending| pending.encode(&mut meta));
+            }
+            Self::Finish(chunk) => put(FINISH, &[chunk.volume.get(), chunk.index.get().into()]),
+            Self::Fill { chunk, stripe, first } => {
+                put(
+                    FILL,
+                    &[chunk.volume.get(), chunk.index.get().into(), stripe.0, (*first).into()],
+                );
+            }
+            Self::SetShards(table) => {
+                put(SET_SHARDS, &[]);
+                put_table(&mut meta, *table);
+            }
         }
         LogCommand::new(meta.freeze(), payload)
     }
@@ -120,6 +171,11 @@ impl Command {
                 "unknown command version, upgrade this chunkserver: version={version}"
             ));
         }
+        let chunk = |body: &mut &[u8]| ChunkId {
+            volume: VolumeId::new(body.get_u64_le()),
+            index: ChunkIndex::new(body.get_u64_le() as u32),
+        };
+        let short = |_| "too short".to_owned();
         match (kind, body.len()) {
             (CHUNK, _) => spline_wire::chunk_messages::decode_request(body)
                 .map(Self::Chunk)
@@ -143,6 +199,17 @@ impl Command {
                 epoch: Epoch::new(body.get_u64_le()),
                 era: Era::new(body.get_u64_le()),
             }),
+            (BEGIN, 0) => Ok(Self::Begin(None)),
+            (BEGIN, _) => {
+                PendingStripe::decode(&mut body).map(Some).map(Self::Begin).map_err(short)
+            }
+            (FINISH, 16) => Ok(Self::Finish(chunk(&mut body))),
+            (FILL, 32) => Ok(Self::Fill {
+                chunk: chunk(&mut body),
+                stripe: StripeId(body.get_u64_le()),
+                first: body.get_u64_le() as u32,
+            }),
+            (SET_SHARDS, _) => take_table(&mut body).map(Self::SetShards).map_err(short),
             (kind, bytes) => Err(format!("unknown command kind={kind} bytes={bytes}")),
         }
     }
@@ -170,6 +237,13 @@ pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
         | ChunkOp::Bitmap => payload == 0,
         ChunkOp::Peek => payload == 0 || range.length() == 0,
     }
+}
+
+/// The range of a [`Command::Fill`]; `None` unless its payload is whole blocks of the chunk.
+pub fn filled_range(first: u32, payload: &[u8]) -> Option<ChunkRange> {
+    let length =
+        u32::try_from(payload.len()).ok().filter(|it| it.is_multiple_of(CHUNK_BLOCK_BYTES));
+    ChunkRange::new(first.checked_mul(CHUNK_BLOCK_BYTES)?, length?)
 }
 
 /// Encodes the payload of [`Command::Living`].
@@ -215,7 +289,8 @@ pub fn decode_answer(answer: &[u8]) -> Result<(), Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_types::{ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, FenceTag, Seq};
+    use spline_types::coding::ShardId;
+    use spline_types::{ChunkserverId, CopysetId, FenceTag, Seq};
 
     #[test]
     fn golden_bytes_of_version_1() {
@@ -267,6 +342,33 @@ mod tests {
         }
         assert_eq!(encode_eras(&[era])[..], [9, 0, 0, 0, 0, 0, 0, 0]);
         assert!(decode_eras(&[9]).is_err());
+    }
+
+    #[test]
+    fn golden_bytes_of_version_3() {
+        let chunk = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(2) };
+        let pending = PendingStripe { chunk, id: StripeId(9), since: Era::new(4) };
+        let shard = |at| ShardId { chunkserver: ChunkserverId::new(at as u32 + 1), number: 5 };
+        let table = ShardTable { version: 8, shards: Some(std::array::from_fn(shard)) };
+        let words = |all: &[u32]| Vec::from_iter(all.iter().flat_map(|it| it.to_le_bytes()));
+        let shards = [words(&[8]), vec![6], words(&[1, 5, 2, 5, 3, 5, 4, 5, 5, 5, 6, 5])].concat();
+
+        for (command, kind, body) in [
+            (Command::Begin(None), 7, Vec::new()),
+            (Command::Begin(Some(pending)), 7, words(&[7, 0, 2, 9, 0, 4, 0])),
+            (Command::Finish(chunk), 8, words(&[7, 0, 2, 0])),
+            (
+                Command::Fill { chunk, stripe: StripeId(9), first: 3 },
+                9,
+                words(&[7, 0, 2, 0, 9, 0, 3, 0]),
+            ),
+            (Command::SetShards(table), 10, shards),
+            (Command::SetShards(ShardTable { shards: None, ..table }), 10, vec![8, 0, 0, 0, 0]),
+        ] {
+            let golden = [vec![3, kind], body].concat();
+            assert_eq!(command.encode(Bytes::new(), Level::SALVAGE).meta, golden);
+            assert_eq!(Command::decode(&golden), Ok(command));
+        }
     }
 
     #[test]

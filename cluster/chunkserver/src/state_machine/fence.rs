@@ -6,9 +6,11 @@
 //! `no_late_duplicate` (a seq below the highest floor of its epoch is refused),
 //! `replicas_identical` (the answer depends on the log alone).
 
+pub(crate) mod coding;
 pub(crate) mod eras;
 
 use crate::store::map_history::Moment;
+use coding::CodingState;
 use eras::{Eras, LivingSnapshots};
 use spline_types::{
     ChunkCommand, ChunkOp, Epoch, Era, Fault, FenceTag, Invalid, Seq, Unavailable, VolumeId,
@@ -34,12 +36,14 @@ pub struct FenceTable {
     deleted: BTreeSet<VolumeId>,
     /// Only of volumes that were cut.
     eras: BTreeMap<VolumeId, Eras>,
+    /// Decides which commands of coding come too late.
+    pub coding: CodingState,
 }
 
 impl FenceTable {
     /// Restores a saved table.
     pub fn restore(marks: BTreeMap<VolumeId, Mark>, deleted: BTreeSet<VolumeId>) -> Self {
-        Self { marks, deleted, eras: BTreeMap::new() }
+        Self { marks, deleted, ..Self::default() }
     }
 
     /// Restores the saved eras of a volume.
@@ -54,13 +58,15 @@ impl FenceTable {
     /// As [`FenceTable::judge`].
     pub fn admit(&mut self, command: &ChunkCommand) -> Result<Moment, Fault> {
         let volume = command.chunk.volume;
-        if command.op == ChunkOp::CopyUp {
-            return self
-                .ensure_valid_view(command)
-                .map(|()| self.eras_of(volume).moment(Era::FIRST));
-        }
-        self.judge(volume, command.fence)?;
-        Ok(self.enter(volume, command.view.era))
+        let now = if command.op == ChunkOp::CopyUp {
+            self.ensure_valid_view(command)?;
+            self.eras_of(volume).moment(Era::FIRST)
+        } else {
+            self.judge(volume, command.fence)?;
+            self.enter(volume, command.view.era)
+        };
+        self.coding.note_change(command, now);
+        Ok(now)
     }
 
     /// Remembers that an era has begun. Returns when a change of that era happens.
@@ -108,6 +114,7 @@ impl FenceTable {
             return Err(Fault::Invalid(Invalid::Gone));
         }
         self.advance(volume, epoch)?;
+        self.coding.cancel_of(volume);
         self.eras.entry(volume).or_insert(Eras::UNCUT).rolled_back = Some((snapshot, epoch, era));
         Ok(Some(self.enter(volume, era)))
     }
@@ -205,6 +212,7 @@ impl FenceTable {
         self.marks.remove(&volume);
         self.eras.remove(&volume);
         self.deleted.insert(volume);
+        self.coding.cancel_of(volume);
     }
 
     /// Whether the volume was deleted.

@@ -26,6 +26,8 @@ pub struct Freshness {
     since: u64,
     /// Entries up to here are applied completely.
     pub applied: u64,
+    /// No later entry has moved blocks from slots to a stripe. That changes no piece.
+    pub coded: u64,
     chunks: BTreeMap<ChunkId, PieceIndexes>,
 }
 
@@ -33,7 +35,7 @@ impl Freshness {
     /// The freshness of a state that comes from a checkpoint or a replica transfer at this index,
     /// as far as it is `known`.
     pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, PieceIndexes)>) -> Self {
-        Self { since: index, applied: index, chunks: known.collect() }
+        Self { since: index, applied: index, coded: index, chunks: known.collect() }
     }
 
     /// Returns what a checkpoint keeps of these chunks.

@@ -399,7 +399,7 @@ async fn a_batch_ends_before_an_entry_whose_space_only_a_checkpoint_frees() {
 /// The slab that has the beginning of a chunk, and where that is.
 fn location_of(replica: &Replica, chunk: ChunkId) -> (std::path::PathBuf, u64) {
     let map = replica.shared.store.get(chunk).expect("exists").map();
-    let Start::At(slot, 0) = map.runs(0..1)[0].start else { panic!("is not there") };
+    let Start::At(slot, 0) = map.slot_runs(0..1)[0].start else { panic!("is not there") };
     let slab = replica.shared.store.disk().slabs.find(slot).expect("is there");
     (slab.path().to_owned(), slab.data_at(slot))
 }

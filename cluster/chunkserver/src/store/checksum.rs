@@ -6,10 +6,11 @@
 //! crc32c have one checksum.
 
 use super::chunk_map::Map;
+use super::stripe::FragmentId;
 use crc_fast::{CrcAlgorithm, Digest};
 use smallvec::SmallVec;
-use spline_types::ChunkId;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::{ChunkId, ChunkIndex, VolumeId};
 use std::ops::Range;
 use std::sync::LazyLock;
 
@@ -27,6 +28,12 @@ pub static ZERO_BLOCK: [u8; CHUNK_BLOCK_BYTES as usize] = [0; CHUNK_BLOCK_BYTES 
 /// "not allocated", and never [`DAMAGED`].
 pub fn of_block(id: ChunkId, block: u32, bytes: &[u8]) -> u32 {
     with_address(id, block, crc32c(bytes))
+}
+
+/// The same for a block of a fragment. No chunk has such an index.
+pub fn of_fragment_block(id: FragmentId, block: u32, bytes: &[u8]) -> u32 {
+    let index = ChunkIndex::new(u32::MAX - u32::from(id.index));
+    of_block(ChunkId { volume: VolumeId::new(id.stripe.0), index }, block, bytes)
 }
 
 /// The checksum of a block whose content is known to be damaged. No data matches it.
@@ -59,11 +66,11 @@ fn of_address(id: ChunkId, block: u32) -> u32 {
 /// lie.
 pub fn digest(map: &Map, table: &[u32]) -> u64 {
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
-    for word in map.words() {
+    for word in map.slot_words() {
         digest.update(&word.to_le_bytes());
     }
     for (block, sum) in (0u32..).zip(table) {
-        if map.has(block) {
+        if map.is_in_slot(block) {
             digest.update(&sum.to_le_bytes());
         }
     }
@@ -77,7 +84,7 @@ pub fn content_digest(id: ChunkId, map: &Map, table: &[u32]) -> u64 {
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     let mut is_empty = true;
     for (block, sum) in (0u32..).zip(table) {
-        if map.has(block) && *sum != with_address(id, block, *ZEROS) {
+        if map.is_in_slot(block) && *sum != with_address(id, block, *ZEROS) {
             digest.update(&block.to_le_bytes());
             digest.update(&sum.to_le_bytes());
             is_empty = false;
@@ -90,7 +97,7 @@ pub fn content_digest(id: ChunkId, map: &Map, table: &[u32]) -> u64 {
 /// there, and only then.
 pub fn piece_digest(map: &Map, table: &[u32], blocks: Range<u32>) -> u32 {
     let mut bytes = Vec::new();
-    for block in blocks.filter(|block| map.has(*block)) {
+    for block in blocks.filter(|block| map.is_in_slot(*block)) {
         bytes.extend_from_slice(&block.to_le_bytes());
         bytes.extend_from_slice(&table[block as usize].to_le_bytes());
     }

@@ -1,8 +1,8 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
 //! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it,
-//! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks. Must not know: which
-//! copyset it belongs to, what a log is.
+//! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks, [`coding`] gives blocks
+//! to a stripe. Must not know: which copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
 //! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash
@@ -25,6 +25,7 @@
 //! slot first ([`targets`]). Repairing is no change: it writes what the checksum says. Invariants:
 //! `replicas_identical`.
 
+mod coding;
 mod import;
 mod reads;
 mod slot_sharing;
@@ -33,7 +34,7 @@ mod writes;
 
 use super::changed_maps::ChangedMaps;
 use super::checksum::{self, DAMAGED};
-use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, within};
+use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, parts_of, within};
 use super::map_history::{History, MapId};
 use super::part_layout::Layout;
 use super::slot_io::{Address, Miss, Page, StoredBlock};
@@ -121,6 +122,8 @@ pub struct Chunk {
     state: RwLock<State>,
     /// How often it has given up slots.
     releases: AtomicU64,
+    /// How often it has got a new stripe.
+    codings: AtomicU64,
 }
 
 impl Chunk {
@@ -147,6 +150,7 @@ impl Chunk {
             changes: Arc::clone(changes),
             state: RwLock::new(state),
             releases: AtomicU64::default(),
+            codings: AtomicU64::default(),
         }
     }
 
@@ -197,7 +201,7 @@ impl Chunk {
     fn sums(&self, map: &Map, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
         let mut sums = Vec::with_capacity(blocks.len());
         let mut missed = BTreeSet::new();
-        for Run { blocks, start } in map.runs(blocks) {
+        for Run { blocks, start } in map.slot_runs(blocks) {
             match start {
                 Start::At(slot, skip) => match self.io.sums(Address::new(slot, skip), blocks.len())
                 {
@@ -212,20 +216,24 @@ impl Chunk {
 
     /// Returns the allocation of a range, as extents that cover it exactly.
     pub fn extents(&self, range: ChunkRange) -> Vec<Extent> {
+        let (state, all) = (self.shared(), blocks_of(range));
         let mut list = Vec::new();
-        for Run { blocks, start } in self.shared().map.runs(blocks_of(range)) {
-            let from = (blocks.start * CHUNK_BLOCK_BYTES).max(range.offset());
-            let to = (blocks.end * CHUNK_BLOCK_BYTES).min(range.end());
-            let hole = start == Start::Nowhere;
-            Extent::push_merged(
-                &mut list,
-                Extent { length: u64::from(to - from), hole, zero: hole },
-            );
+        for part in parts_of(&all) {
+            let data = state.map.data_blocks(part);
+            for block in within(part, &all).0 {
+                let from = (block * CHUNK_BLOCK_BYTES).max(range.offset());
+                let to = ((block + 1) * CHUNK_BLOCK_BYTES).min(range.end());
+                let hole = (data >> (block % PART_BLOCKS)) & 1 == 0;
+                Extent::push_merged(
+                    &mut list,
+                    Extent { length: u64::from(to - from), hole, zero: hole },
+                );
+            }
         }
         list
     }
 
-    /// Whether no block is there.
+    /// Whether all blocks are holes.
     pub fn is_empty(&self) -> bool {
         self.shared().map.is_empty()
     }
@@ -233,11 +241,6 @@ impl Chunk {
     /// Whether the slab of any part is missing.
     pub fn has_lost(&self) -> bool {
         self.shared().map.has_lost()
-    }
-
-    /// The number of parts that have data.
-    pub fn parts(&self) -> u32 {
-        self.shared().map.taken()
     }
 
     /// Where a part lies.
@@ -363,10 +366,10 @@ impl Chunk {
         self.io.retry(summary).await
     }
 
-    /// The number of blocks of a range that are there.
+    /// The number of blocks of a range that lie in slots.
     pub fn present(&self, blocks: &Range<u32>) -> u64 {
         let state = self.shared();
-        blocks.clone().filter(|block| state.map.has(*block)).count() as u64
+        blocks.clone().filter(|block| state.map.is_in_slot(*block)).count() as u64
     }
 
     /// Whether a block is damaged and no checksum tells what it should contain.
@@ -443,7 +446,7 @@ pub enum Proof {
 
 impl State {
     fn is_unknown(&self, block: u32, sum: u32) -> bool {
-        self.map.has(block) && (sum == DAMAGED || self.doubtful.contains(&block))
+        self.map.is_in_slot(block) && (sum == DAMAGED || self.doubtful.contains(&block))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The map of a chunk: for each of its 256 parts the slot that holds it, or two if it is split,
-//! and which of its blocks are there. Blocks that are not there read as zeros.
+//! and which of its blocks lie there. Any other block is coded, or else a hole, which reads as
+//! zeros. So each question is either about slots or about data.
 //!
 //! Called by [`super::chunk`], and by the checkpoint, which has the maps of all chunks. Pure. Must
 //! not know files, or how many names a slot has.
@@ -52,7 +53,7 @@ impl Location {
 /// Where the first block of a run lies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Start {
-    /// The blocks are not there.
+    /// The blocks are in no slot.
     Nowhere,
     /// As [`Location::Lost`].
     Lost,
@@ -142,9 +143,9 @@ pub struct Map {
     blocks: [u16; PARTS],
     /// Sorted by part.
     splits: Vec<Split>,
-    /// Number of parts that have data.
+    /// Number of parts that have a slot.
     taken: u32,
-    /// Its eras and its clone bitmap.
+    /// Its eras, its clone bitmap and its coded blocks.
     pub history: History,
 }
 
@@ -195,13 +196,29 @@ impl Map {
         !self.splits.is_empty()
     }
 
-    /// Which blocks of a part are there, one bit each.
-    pub fn blocks(&self, part: usize) -> u16 {
+    /// Which blocks of a part lie in slots, one bit each.
+    pub fn blocks_in_slots(&self, part: usize) -> u16 {
         self.blocks[part]
     }
 
-    /// Whether a block is there.
-    pub fn has(&self, block: u32) -> bool {
+    /// Which blocks of a part lie in the stripe.
+    pub fn coded_blocks(&self, part: usize) -> u16 {
+        self.history.coded.as_ref().map_or(0, |coded| coded.blocks.0[part])
+    }
+
+    /// Which blocks of a part are no holes.
+    pub fn data_blocks(&self, part: usize) -> u16 {
+        self.blocks[part] | self.coded_blocks(part)
+    }
+
+    /// Whether any of these blocks lies in the stripe.
+    pub fn has_coded(&self, blocks: &Range<u32>) -> bool {
+        self.history.coded.is_some()
+            && parts_of(blocks).any(|part| self.coded_blocks(part) & within(part, blocks).1 != 0)
+    }
+
+    /// Whether a block lies in a slot.
+    pub fn is_in_slot(&self, block: u32) -> bool {
         (self.blocks[part_of(block)] >> (block % PART_BLOCKS)) & 1 == 1
     }
 
@@ -234,26 +251,32 @@ impl Map {
         self.set(part, self.layout(part).moved(slot, Location::Lost));
     }
 
-    /// The number of parts that have data.
-    pub fn taken(&self) -> u32 {
+    /// The number of parts that have a slot.
+    pub fn parts_in_slots(&self) -> u32 {
         self.taken
     }
 
-    /// Whether no block is there.
+    /// The number of parts that have data.
+    pub fn data_parts(&self) -> u32 {
+        match self.history.coded {
+            None => self.taken,
+            Some(_) => (0..PARTS).filter(|part| self.data_blocks(*part) != 0).count() as u32,
+        }
+    }
+
+    /// Whether all blocks are holes.
     pub fn is_empty(&self) -> bool {
-        self.taken == 0
+        self.taken == 0 && self.history.coded.is_none()
     }
 
     /// One bit for each eighth that has data, or blocks outside of the clone bitmap.
     pub fn filled(&self) -> u8 {
         let bitmap = &self.history.covered().0;
-        let eighths =
-            self.blocks.chunks_exact(PARTS / 8).zip(bitmap.chunks_exact(bitmap.len() / 8));
-        eighths.rev().fold(0, |bits, (parts, words)| {
-            let is_filled =
-                parts.iter().any(|part| *part != 0) || words.iter().any(|word| *word != u64::MAX);
-            bits << 1 | u8::from(is_filled)
-        })
+        let mut bits = 0;
+        for (word, (data, covered)) in self.data_words().zip(bitmap).enumerate() {
+            bits |= u8::from(data != 0 || *covered != u64::MAX) << (word * 8 / bitmap.len());
+        }
+        bits
     }
 
     /// Whether the slab of any part is missing.
@@ -293,8 +316,8 @@ impl Map {
         found.len() as u64
     }
 
-    /// Returns the runs of a range of blocks, which cover it exactly.
-    pub fn runs(&self, blocks: Range<u32>) -> SmallVec<[Run; 1]> {
+    /// Returns the runs of a range of blocks in the slots, which cover it exactly.
+    pub fn slot_runs(&self, blocks: Range<u32>) -> SmallVec<[Run; 1]> {
         let mut runs = SmallVec::<[Run; 1]>::new();
         for part in parts_of(&blocks) {
             let layout = self.layout(part);
@@ -314,11 +337,14 @@ impl Map {
         runs
     }
 
-    /// One bit for each block that is there, in words, for digests.
-    pub fn words(&self) -> impl Iterator<Item = u64> + '_ {
-        let join =
-            |parts: &[u16]| parts.iter().rev().fold(0, |word, part| word << 16 | u64::from(*part));
-        self.blocks.chunks_exact(4).map(join)
+    /// One bit for each block that lies in a slot, in words, for digests.
+    pub fn slot_words(&self) -> impl Iterator<Item = u64> + '_ {
+        words(|part| self.blocks[part])
+    }
+
+    /// One bit for each block that is no hole, in words.
+    pub fn data_words(&self) -> impl Iterator<Item = u64> + '_ {
+        words(|part| self.data_blocks(part))
     }
 
     /// Appends the map.
@@ -407,6 +433,15 @@ impl Run {
     }
 }
 
+/// Joins the bits of neighbouring parts.
+fn words(blocks_of: impl Fn(usize) -> u16) -> impl Iterator<Item = u64> {
+    const WORD_PARTS: usize = (u64::BITS / PART_BLOCKS) as usize;
+    (0..PARTS).step_by(WORD_PARTS).map(move |first| {
+        let parts = (first..first + WORD_PARTS).rev();
+        parts.fold(0, |word, part| word << PART_BLOCKS | u64::from(blocks_of(part)))
+    })
+}
+
 /// The part that a block belongs to.
 pub fn part_of(block: u32) -> usize {
     (block / PART_BLOCKS) as usize
@@ -490,7 +525,7 @@ mod tests {
 
     #[test]
     fn runs_are_neighbours_on_disk() {
-        let runs = map().runs(0..CHUNK_BLOCKS);
+        let runs = map().slot_runs(0..CHUNK_BLOCKS);
         let expected = [
             (0..1, Start::At(Slot(7), 0)),
             (1..15, Start::Nowhere),
@@ -499,15 +534,15 @@ mod tests {
             (4095..4096, Start::At(Slot(3), 15)),
         ];
         assert_eq!(runs[..], expected.map(|(blocks, start)| Run { blocks, start }));
-        assert_eq!(map().runs(5..5)[..], []);
-        let words: Vec<_> = map().words().collect();
+        assert_eq!(map().slot_runs(5..5)[..], []);
+        let words: Vec<_> = map().slot_words().collect();
         assert_eq!((words[0], words[63], words.len()), (0xFFFF_8001, 0x8000 << 48, 64));
     }
 
     #[test]
     fn a_part_without_blocks_gives_up_its_slot() {
         let mut map = split();
-        assert_eq!((map.taken(), map.slots().count()), (3, 4));
+        assert_eq!((map.parts_in_slots(), map.slots().count()), (3, 4));
         [0, 1, 255].into_iter().for_each(|part| map.set(part, map.layout(part).only(0)));
         assert!(map.is_empty() && map == Map::default());
         assert_eq!(map.splits.capacity(), 0);

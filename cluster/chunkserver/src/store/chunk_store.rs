@@ -10,11 +10,12 @@
 //! A chunk has a living map, and those that are kept for snapshots ([`snapshots`]). A logged change
 //! begins in [`apply`], a read in [`snapshot_views`]. [`space`] tells which slots a change needs,
 //! [`totals`] counts them, and [`merge`] joins those of split parts. [`dead_maps`] drops maps, and
-//! [`checkpoints`] frees them.
+//! [`checkpoints`] frees them. [`coding`] moves blocks into a stripe, and back.
 
 mod apply;
 mod bounded_steps;
 mod checkpoints;
+mod coding;
 mod dead_maps;
 mod map_table;
 mod merge;
@@ -23,11 +24,13 @@ mod snapshots;
 mod space;
 mod totals;
 
-pub(crate) use apply::{Change, PartsInSlots};
+pub(crate) use apply::{Change, PartsInSlots, coded_edges};
 pub(crate) use bounded_steps::{Steps, drop_many};
 pub use checkpoints::UnsyncedChanges;
+pub(crate) use coding::NewStripe;
 pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
+pub(crate) use totals::StoredBytes;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, Merge, PartHash};
 use super::chunk_map::{Map, Parts, Slot};
@@ -246,7 +249,7 @@ impl ChunkStore {
         self.list(|_, chunk| chunk.has_lost()).await
     }
 
-    /// Reads a range.
+    /// Reads a range from the slots.
     ///
     /// # Errors
     /// As [`Chunk::read`].

@@ -1,13 +1,15 @@
 //! What a map has beside its slots: since when it is valid, when its eighths were changed, its
-//! clone bitmap and its change bits. Also the names of maps.
+//! clone bitmap, its change bits and its coded blocks. Also the names of maps.
 //!
 //! Called by [`super::chunk_map`] and [`super::chunk_store`]. Pure. Must not know slots: all of
 //! this is equal on all replicas, except that some may lack the change bits.
 //!
 //! Bytes, little-endian: flags u8 | with flag 1: first era u64, and an era u64 for each eighth |
 //! with flag 2: the clone bitmap, u8 0 (none), 1 (all), or 2 and 64 words u64 | with flag 4: the
-//! change bits, 64 words u64. Without flag 1 all eras are 1.
+//! change bits, 64 words u64 | with flag 8: the [stripe](super::stripe) and the coded blocks.
+//! Without flag 1 all eras are 1.
 
+use super::stripe::{BlockSet, Coded, Stripe};
 use bytes::{Buf, BufMut};
 use spline_types::limits::EIGHTH_BYTES;
 use spline_types::{ChangeBits, ChunkId, ChunkRange, CloneBitmap, Era};
@@ -16,6 +18,7 @@ use std::fmt;
 const ERAS: u8 = 1;
 const BITMAP: u8 = 2;
 const CHANGE_BITS: u8 = 4;
+const CODED: u8 = 8;
 
 /// Names a map: the living one of a chunk, or one that is kept for snapshots. Those of a chunk are
 /// ordered by age.
@@ -79,12 +82,19 @@ pub struct History {
     pub bitmap: Option<Box<CloneBitmap>>,
     /// The blocks that were written or discarded since the chunk's previous map, if they are known.
     pub change_bits: Option<Box<ChangeBits>>,
+    /// The blocks that lie in the chunk's stripe, if there are any.
+    pub coded: Option<Box<Coded>>,
 }
 
 impl History {
     /// That of a volume that was never cut and is no clone.
-    pub const PLAIN: Self =
-        Self { since: Era::FIRST, changed: [Era::FIRST; 8], bitmap: None, change_bits: None };
+    pub const PLAIN: Self = Self {
+        since: Era::FIRST,
+        changed: [Era::FIRST; 8],
+        bitmap: None,
+        change_bits: None,
+        coded: None,
+    };
 
     /// That of a chunk which is made in `era`. Without a layer it may have existed before, so all
     /// of it counts as changed.
@@ -95,12 +105,16 @@ impl History {
             changed,
             bitmap: layered.then(|| Box::new(CloneBitmap::NONE)),
             change_bits: None,
+            coded: None,
         }
     }
 
-    /// Whether it is [`History::PLAIN`].
+    /// Whether it is [`History::PLAIN`], apart from coded blocks.
     pub fn is_plain(&self) -> bool {
-        *self == Self::PLAIN
+        let Self { since, changed, bitmap, change_bits, coded: _ } = self;
+        (*since, *changed) == (Era::FIRST, [Era::FIRST; 8])
+            && bitmap.is_none()
+            && change_bits.is_none()
     }
 
     /// Whether a snapshot needs the map as it is, so that a change must go to a copy.
@@ -144,7 +158,8 @@ impl History {
         out.put_u8(
             (ERAS * u8::from(has_eras))
                 | (BITMAP * u8::from(self.bitmap.is_some()))
-                | (CHANGE_BITS * u8::from(self.change_bits.is_some())),
+                | (CHANGE_BITS * u8::from(self.change_bits.is_some()))
+                | (CODED * u8::from(self.coded.is_some())),
         );
         if has_eras {
             out.put_u64_le(self.since.get());
@@ -163,6 +178,10 @@ impl History {
         if let Some(bits) = &self.change_bits {
             bits.0.iter().for_each(|word| out.put_u64_le(*word));
         }
+        if let Some(coded) = &self.coded {
+            coded.stripe.encode(out);
+            coded.blocks.encode(out);
+        }
     }
 
     /// Takes a history from the front of `body`.
@@ -172,7 +191,7 @@ impl History {
     pub fn decode(body: &mut &[u8]) -> Result<Self, String> {
         let short = |_| "map is too short".to_owned();
         let flags = body.try_get_u8().map_err(short)?;
-        if flags & !(ERAS | BITMAP | CHANGE_BITS) != 0 {
+        if flags & !(ERAS | BITMAP | CHANGE_BITS | CODED) != 0 {
             return Err(format!(
                 "map has unknown content, upgrade this chunkserver: flags={flags}"
             ));
@@ -202,6 +221,14 @@ impl History {
                 *word = body.try_get_u64_le().map_err(short)?;
             }
             history.change_bits = Some(Box::new(bits));
+        }
+        if flags & CODED != 0 {
+            let stripe = Stripe::decode(body).map_err(short)?;
+            let blocks = BlockSet::decode(body).map_err(short)?;
+            if blocks == BlockSet::EMPTY || blocks.rows().0 & !stripe.rows.0 != 0 {
+                return Err(format!("coded blocks do not fit their stripe: stripe={}", stripe.id));
+            }
+            history.coded = Some(Box::new(Coded { stripe, blocks }));
         }
         Ok(history)
     }

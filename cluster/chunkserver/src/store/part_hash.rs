@@ -34,7 +34,7 @@ impl HashMethod {
 
     /// Hashes blocks with their numbers. Zeros count as holes, because a replica may have filled a
     /// hole with them.
-    pub(super) fn hash<'a>(self, blocks: impl Iterator<Item = (u32, &'a [u8])>) -> u64 {
+    pub(crate) fn hash<'a>(self, blocks: impl Iterator<Item = (u32, &'a [u8])>) -> u64 {
         let blocks = blocks.filter(|(_, bytes)| *bytes != ZERO_BLOCK);
         match self {
             Self::Sha256 => {

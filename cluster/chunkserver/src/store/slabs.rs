@@ -22,7 +22,7 @@ mod preallocator;
 mod reclaim;
 mod reservation;
 
-pub use reservation::Reservation;
+pub use reservation::{Demand, Reservation};
 
 use super::StoreError;
 use super::chunk_map::{Map, Slot};
@@ -319,6 +319,17 @@ impl Slabs {
                 None => map.lose(part, slot),
             }
         }
+    }
+
+    /// Names slots that a durable file has, unless the slab of one is missing. Returns whether it
+    /// has. Must be called before [`Slabs::serve`].
+    pub fn claim_all(&self, slots: &[Slot]) -> bool {
+        self.reserve_numbers(slots.iter().copied());
+        let are_there = slots.iter().all(|slot| self.find(*slot).is_some());
+        if are_there {
+            self.add_names(slots.iter().copied());
+        }
+        are_there
     }
 
     /// Keeps the numbers of named slots from new slabs. Their own slab may be missing.

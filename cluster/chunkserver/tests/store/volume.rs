@@ -11,8 +11,10 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use spline_chunkserver::replica::copyset::{Outcome, reads};
+use spline_chunkserver::shards::stripes::StripeError;
 use spline_chunkserver::state_machine::Shared;
 use spline_chunkserver::state_machine::command::{Command, encode_eras};
+use spline_chunkserver::store::stripe::Coded;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CloneBitmap, Epoch, Era, Fault,
@@ -39,6 +41,15 @@ struct Content {
 impl Content {
     fn unwritten() -> Self {
         Self { data: [zeros(), LAYER.clone()], bitmap: CloneBitmap::NONE }
+    }
+}
+
+/// The model codes nothing.
+struct NoStripes;
+
+impl reads::StripeReader for NoStripes {
+    async fn read_coded(&self, _: &Coded, _: ChunkRange) -> Result<reads::CodedData, StripeError> {
+        Err(StripeError::Damaged)
     }
 }
 
@@ -211,7 +222,7 @@ impl Volume {
             let mut command =
                 self.command(number, ChunkOp::Read, window(), snapshot.unwrap_or(Era::FIRST));
             command.view.snapshot = snapshot.is_some();
-            crate::wait(reads::answer(&shared.store, &command))
+            crate::wait(reads::answer(&shared.store, &NoStripes, &command))
         };
         let Ok(Outcome::WithBitmap(mut bitmap, data)) = read(LAYERED)? else {
             bail!("the answer has no cover")

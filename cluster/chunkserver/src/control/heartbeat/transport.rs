@@ -256,6 +256,8 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         store_uuid: report.store_uuid,
         process: Some(process_of(report.process)),
         refusals: report.refusals,
+        shards: report.shards.into_iter().map(Into::into).collect(),
+        coding_digest: report.digests.coding,
         book_digest: report.digests.book,
         assignments_digest: report.digests.assignments,
         first: report.is_first,
@@ -325,9 +327,14 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         }),
         usage_from: report.usage.from,
         usage_to: report.usage.to,
-        usage: (report.usage.pairs.into_iter())
-            .map(|(volume, bytes)| pb::VolumeUsage { volume_id: volume.get(), bytes })
+        usage: (report.usage.pairs.iter())
+            .map(|&(volume, bytes)| pb::VolumeUsage {
+                volume_id: volume.get(),
+                bytes,
+                coded_bytes: report.usage.coded_of(volume),
+            })
             .collect(),
+        coding: report.coding.map(Into::into),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
         orders_done: report
             .orders_done
@@ -395,7 +402,12 @@ fn orders_of(reply: pb::HeartbeatReply) -> Orders {
 
     Orders {
         interval: Duration::from_millis(reply.interval_ms),
-        digests: Digests { book: reply.book_digest, assignments: reply.assignments_digest },
+        digests: Digests {
+            book: reply.book_digest,
+            assignments: reply.assignments_digest,
+            coding: reply.coding_digest,
+        },
+        coding: reply.coding.map(Into::into).unwrap_or_default(),
         usage_wanted: reply.usage_wanted.into_iter().map(CopysetId::new).collect(),
         book: (reply.chunkservers.into_iter())
             .map(|c| PeerAddress { id: c.id, address: c.address, store: c.store_uuid })

@@ -28,7 +28,7 @@ impl ReportedUsage {
             if let Some((_, old)) =
                 before.remove(&report.id).filter(|(term, _)| *term == report.term)
             {
-                (usage.from, usage.pairs) = (old.to, changes(&old.pairs, &whole.pairs));
+                (usage.from, usage.pairs) = (old.to, changes(&old, &whole));
                 if usage.pairs.is_empty() {
                     (usage.to, whole.to) = (old.to, old.to);
                 }
@@ -43,8 +43,11 @@ impl ReportedUsage {
     }
 }
 
-fn changes(old: &[(VolumeId, u64)], new: &[(VolumeId, u64)]) -> Vec<(VolumeId, u64)> {
-    let changed = new.iter().copied().filter(|pair| old.binary_search(pair).is_err());
+fn changes(before: &Usage, after: &Usage) -> Vec<(VolumeId, u64)> {
+    let (old, new) = (&before.pairs, &after.pairs);
+    let changed = new.iter().copied().filter(|pair| {
+        old.binary_search(pair).is_err() || before.coded_of(pair.0) != after.coded_of(pair.0)
+    });
     let gone =
         old.iter().filter(|(volume, _)| new.binary_search_by_key(volume, |pair| pair.0).is_err());
     changed.chain(gone.map(|(volume, _)| (*volume, 0))).collect()

@@ -35,7 +35,12 @@ impl Succession {
                 (volume, epoch)
             }
             Command::DeleteVolume(volume) => (volume, DELETED),
-            Command::Seal { .. } | Command::Living { .. } => return None,
+            Command::Seal { .. }
+            | Command::Living { .. }
+            | Command::Begin(_)
+            | Command::Finish(_)
+            | Command::Fill { .. }
+            | Command::SetShards(_) => return None,
         };
         Some(Self { volume, epoch })
     }
@@ -99,7 +104,7 @@ impl Copyset {
         needed: u64,
     ) -> Result<Outcome, Fault> {
         let installs = self.begin_as_follower(command, needed).ok_or(ASK_THE_LEADER)?;
-        let answer = reads::answer(&self.shared.store, command).await;
+        let answer = reads::answer(&self.shared.store, self, command).await;
         // A replica that was removed meanwhile has read as zeros.
         if !self.still_serves(command, installs) {
             return Err(ASK_THE_LEADER);

@@ -1,35 +1,66 @@
-//! Answers a read, a status request, or a question for the clone bitmap from this replica's chunks.
+//! Answers a read, a status request, or a question for the clone bitmap from this replica's chunks
+//! and their stripes.
 //!
 //! Called by the copyset. Must not know: leases, fences, repairing.
 
 use super::Outcome;
+pub use super::coded_blocks::CodedData;
+use crate::shards::stripes::StripeError;
+use crate::store::chunk_map::Map;
 use crate::store::chunk_store::ChunkView;
-use crate::store::{ChunkStore, StoreError};
+use crate::store::stripe::Coded;
+use crate::store::{Chunk, ChunkStore, StoreError};
 use bytes::Bytes;
-use spline_types::{ChunkCommand, ChunkOp, CloneBitmap, Extent, Fault, Invalid};
+use spline_types::{ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Extent, Fault, Invalid};
 use spline_wire::chunk_messages::encode_extents;
 use spline_wire::clone_payloads::encode_bitmap;
 
 /// How often a read starts again because its map was replaced meanwhile.
 const TRIES: usize = 4;
 
+/// Why this replica has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// As [`ChunkStore::read`]; `Busy` if the map changes again and again.
+    #[error(transparent)]
+    Store(StoreError),
+    /// Coded blocks can not be read.
+    #[error(transparent)]
+    Stripe(StripeError),
+}
+
+/// Where coded blocks come from: the shards, or in tests a model of them.
+pub trait StripeReader: Sync {
+    /// Reads the blocks of a range that are `coded`.
+    fn read_coded(
+        &self,
+        coded: &Coded,
+        range: ChunkRange,
+    ) -> impl Future<Output = Result<CodedData, StripeError>> + Send;
+}
+
 /// Answers a command that changes nothing. The inner error is `Uncovered`, if it needs a layer and
 /// knows of none.
 ///
 /// # Errors
-/// As [`ChunkStore::read`]; `Busy` if its map is replaced again and again.
+/// If this replica has no answer.
 pub async fn answer(
     store: &ChunkStore,
+    stripes: &impl StripeReader,
     command: &ChunkCommand,
-) -> Result<Result<Outcome, Fault>, StoreError> {
+) -> Result<Result<Outcome, Fault>, ReadError> {
     for _ in 0..TRIES {
         let viewed = store.view(command.chunk, command.view);
-        let answer = answer_from(store, &viewed, command).await;
-        if store.is_current(&viewed) {
+        let answer = answer_from(store, stripes, &viewed, command).await;
+        // A stripe is deleted once its last blocks are overwritten.
+        let is_outdated = |(chunk, map): (&Chunk, &Map)| chunk.map().history != map.history;
+        let may_be_deleted = matches!(answer, Err(ReadError::Stripe(StripeError::Damaged)))
+            && viewed.found().is_some_and(is_outdated);
+        if store.is_current(&viewed) && !may_be_deleted {
             return answer;
         }
     }
-    Err(StoreError::Busy)
+    Err(ReadError::Store(StoreError::Busy))
 }
 
 /// What the clone bitmap of a chunk means for a command.
@@ -60,9 +91,10 @@ pub(super) fn contents(viewed: &ChunkView, command: &ChunkCommand) -> Contents {
 
 async fn answer_from(
     store: &ChunkStore,
+    stripes: &impl StripeReader,
     viewed: &ChunkView,
     command: &ChunkCommand,
-) -> Result<Result<Outcome, Fault>, StoreError> {
+) -> Result<Result<Outcome, Fault>, ReadError> {
     let ChunkCommand { op, range, view, .. } = *command;
     let chunk = viewed.found().map(|(chunk, _)| chunk);
     let bitmap = match contents(viewed, command) {
@@ -79,9 +111,36 @@ async fn answer_from(
             None => Outcome::Extents(extents),
         }));
     }
-    let data = store.read_from(chunk, range, view.snapshot).await?;
+    let data = match viewed.found().filter(|(_, map)| map.has_coded(&CloneBitmap::blocks_of(range)))
+    {
+        Some((chunk, map)) => {
+            Box::pin(read_with_stripe(store, stripes, chunk, map, command)).await?
+        }
+        None => {
+            let read = store.read_from(chunk, range, view.snapshot);
+            read.await.map_err(ReadError::Store)?
+        }
+    };
     Ok(Ok(match bitmap {
         Some(bitmap) => Outcome::WithBitmap(bitmap, data),
         None => Outcome::Data(data),
     }))
+}
+
+/// Reads a range of which `map` has some blocks in the stripe.
+async fn read_with_stripe(
+    store: &ChunkStore,
+    stripes: &impl StripeReader,
+    chunk: &Chunk,
+    map: &Map,
+    &ChunkCommand { range, view, .. }: &ChunkCommand,
+) -> Result<Vec<Bytes>, ReadError> {
+    let Some(coded) = &map.history.coded else { return Err(ReadError::Store(StoreError::Busy)) };
+    let slots = if CloneBitmap::blocks_of(range).all(|block| coded.blocks.has(block)) {
+        Vec::new()
+    } else {
+        let read = store.read_from(Some(chunk), range, view.snapshot);
+        Box::pin(read).await.map_err(ReadError::Store)?
+    };
+    Ok(stripes.read_coded(coded, range).await.map_err(ReadError::Stripe)?.over(&slots))
 }

@@ -5,11 +5,12 @@
 //! slabs then reserve the slots on this disk. Must not know: who sends a change. Invariants:
 //! `background_never_fills`, `deleting_works`, `bounded`.
 
-use super::{Copyset, chunkserver_of, fault_of_store};
+use super::{Copyset, chunkserver_of};
 use crate::metrics::NoSpaceCause;
 use crate::replica::server_state::space_estimates::Holder;
 use crate::state_machine::command::Command;
 use crate::store::map_history::Moment;
+use crate::store::slabs::Demand;
 use crate::store::{Reservation, Slabs, StoreError};
 use bytes::Bytes;
 use spline_raft::Role;
@@ -17,10 +18,20 @@ use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::space::SpacePriority;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, ChunkserverId, Fault, Unavailable};
 use spline_wire::chunk_messages::RequestTerms;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Slots that the edges of a full tenant's discards may take through one chunkserver: 256 MiB.
 const TENANT_DISCARD_SLOTS: u64 = 4096;
+/// Slots that overwrites of coded parts may take in one copyset of a full pool, before they wait
+/// until these parts are coded again.
+const OVERWRITE_SLOTS: u64 = 64;
+/// On a small disk, the overwrites of so many copysets must fit into what discards may take.
+const OVERWRITING_COPYSETS: u64 = 8;
+/// How long a piece of a large overwrite waits for that, and how often it looks. If the change were
+/// sent again instead, its first pieces would be coded again by then.
+const PIECE_WAIT: Duration = Duration::from_secs(5);
+const PIECE_LOOK_EVERY: Duration = Duration::from_millis(10);
+
 const LATER: Fault = Fault::Unavailable(Unavailable::Overloaded);
 
 /// How a change may be logged.
@@ -130,13 +141,21 @@ impl Copyset {
         let (store, now) = (&self.shared.store, self.moment_of(command));
         let only_bitmaps = command.op == ChunkOp::CopyUp && payload == 0;
         let need = if only_bitmaps { Default::default() } else { store.missing(command, now) };
-        let (lasting, slots) = (need.lasting, need.lasting + need.passing);
+        let slots = need.lasting + need.overwritten + need.passing;
         if slots == 0 && command.chunk.volume.tenant().is_operator() {
             return Ok(Admission::Whole(None));
         }
 
         let priority = priority_of(command.op, payload, claimed);
-        let mut facts = self.facts_of_tenant(command, now, priority, lasting);
+        let mut facts = self.facts_of_tenant(command, now, priority, need.lasting);
+        let lasting = need.lasting + need.overwritten;
+        let is_lent = need.lasting == 0
+            && need.overwritten > 0
+            && priority != SpacePriority::Background
+            && self.codes(command.chunk.volume);
+        if is_lent && judge(priority, facts) == Verdict::Admit && self.has_full_member() {
+            return self.admit_overwrite(priority, slots);
+        }
         if lasting > 0 {
             facts = self.with_facts_of_disks(facts, priority, lasting);
         }
@@ -174,17 +193,43 @@ impl Copyset {
                 }
                 Ok(Admission::Whole(Some(reservation)))
             }
+            Err(StoreError::Short(_)) if is_lent => self.admit_overwrite(priority, slots),
             // Soon the parts can be written in place.
             Err(StoreError::Short(_)) if lasting == 0 => Err(LATER),
             Err(error) => {
                 self.note_own_freeing();
-                Err(match fault_of_store(error) {
+                Err(match error.fault() {
                     Fault::NoSpace if self.waits_for_own_disk(priority) => self.as_leader(LATER),
                     Fault::NoSpace => self.refusal_for_space(priority, NoSpaceCause::Disk),
                     fault => fault,
                 })
             }
         }
+    }
+
+    /// Admits the overwrite of coded parts on a full disk. It may wait, but is never refused.
+    fn admit_overwrite(&self, priority: SpacePriority, slots: u64) -> Result<Admission, Fault> {
+        let slabs = &self.shared.store.disk().slabs;
+        let demand =
+            if priority == SpacePriority::Reserve { priority.into() } else { Demand::Overwrite };
+        if slabs.needs_pieces(demand, slots) {
+            return Ok(Admission::InPieces);
+        }
+
+        let share = slabs.reserve_slots(SpacePriority::Discard) / OVERWRITING_COPYSETS;
+        let has_share = self.coding.lent_slots() < OVERWRITE_SLOTS.min(share);
+        let reservation = has_share.then(|| slabs.reserve_for(demand, slots).ok()).flatten();
+        self.coding.lend(if reservation.is_some() { slots } else { 0 });
+        if reservation.is_none() {
+            self.shared.metrics.overwrite_waits.inc();
+            return Err(self.as_leader(LATER));
+        }
+        Ok(Admission::Whole(reservation))
+    }
+
+    /// Whether this disk or a voter's refuses guests new space.
+    pub(super) fn has_full_member(&self) -> bool {
+        self.shared.store.disk().slabs.full() || !self.full_voters().is_empty()
     }
 
     /// Logs a large change near the end of the space. After a fault, some pieces may be written.
@@ -199,15 +244,18 @@ impl Copyset {
         let mut all = Vec::from_iter(pieces(command.range, payload));
         // Those that need space come first, so that a change which is sent again gets further.
         all.sort_by_cached_key(|piece| {
-            store.missing(&ChunkCommand { range: piece.range, ..command }, now).lasting == 0
+            let need = store.missing(&ChunkCommand { range: piece.range, ..command }, now);
+            need.lasting + need.overwritten == 0
         });
 
         for (written, Piece { range, payload }) in all.into_iter().enumerate() {
             let piece = ChunkCommand { range, ..command };
-            let result = match self.admit(&piece, payload.len(), priority) {
-                Ok(_held) => self.propose_after(Command::Chunk(piece), payload, terms.ended).await,
-                Err(fault) => Err(fault),
+            let result = async {
+                let _held = self.admit_piece(&piece, payload.len(), priority, written > 0).await?;
+                self.fill_edges(&piece).await?;
+                self.propose_after(Command::Chunk(piece), payload, terms.ended).await
             };
+            let result = result.await;
             match result {
                 // The other reasons promise that nothing was written.
                 Err(Fault::Unavailable(_)) if written > 0 => {
@@ -217,6 +265,26 @@ impl Copyset {
             }
         }
         Ok(())
+    }
+
+    async fn admit_piece(
+        &self,
+        piece: &ChunkCommand,
+        payload: usize,
+        priority: SpacePriority,
+        may_wait: bool,
+    ) -> Result<Admission, Fault> {
+        let give_up_at = Instant::now() + if may_wait { PIECE_WAIT } else { Duration::ZERO };
+        let is_overwrite =
+            || self.shared.store.missing(piece, self.moment_of(piece)).overwritten > 0;
+        loop {
+            match self.admit(piece, payload, priority) {
+                Err(LATER) if Instant::now() < give_up_at && is_overwrite() => {}
+                admitted => return admitted,
+            }
+            tokio::time::sleep(PIECE_LOOK_EVERY).await;
+            self.ensure_valid_view(piece)?;
+        }
     }
 
     /// Lets guests wait for full members, if a command that was just applied frees slots there too.
@@ -232,7 +300,8 @@ impl Copyset {
 
         let store = &self.shared.store;
         let has_work = store.ending() > 0 || store.may_have_dead() || store.has_unmerged();
-        if has_work || matches!(command, Command::DeleteVolume(_)) {
+        let has_stripes = self.shared.shards().shards.is_some();
+        if has_work || has_stripes || matches!(command, Command::DeleteVolume(_)) {
             self.note_freeing();
         }
     }
@@ -397,7 +466,7 @@ impl Copyset {
 
     /// The disks that must apply a change. A replica that is being added does not count: if its
     /// disk is full, it is given up. Nor does one that awaits a transfer, which it admits itself.
-    fn voters(&self) -> impl Iterator<Item = ChunkserverId> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = ChunkserverId> {
         let (voters, awaiting) = (self.group.status().voters, self.group.awaiting_snapshot());
         voters.into_iter().filter(move |voter| !awaiting.contains(voter)).map(chunkserver_of)
     }

@@ -9,6 +9,7 @@
 //! for each copyset that has left the store.
 
 use crate::data_dir::{QUARANTINE, STORE};
+use crate::shards::shard_store;
 use spline_atomic_file::sync_directory;
 use spline_types::CopysetId;
 use std::collections::BTreeMap;
@@ -50,7 +51,8 @@ impl ReplicaDirectories {
                     *highest = number.max(*highest);
                 }
                 Some((id, number)) => directories.replicas.push((CopysetId::new(id), number)),
-                None if name == STORE || name.to_string_lossy().starts_with(QUARANTINE) => {}
+                None if name == STORE || name == shard_store::DIRECTORY => {}
+                None if name.to_string_lossy().starts_with(QUARANTINE) => {}
                 None => {
                     tracing::warn!(path = %dir.join(name).display(), "not a copyset, left alone")
                 }

@@ -27,7 +27,7 @@ impl CheckedSlots {
         let mut runs = Vec::<Range<u32>>::new();
         let mut new = 0;
         for part in 0..PARTS {
-            let mut is_due = self.doubted.has(part) && map.blocks(part) != 0;
+            let mut is_due = self.doubted.has(part) && map.blocks_in_slots(part) != 0;
             for placement in map.layout(part).placements() {
                 let before = placement.slot().map_or(0, |slot| {
                     let seen = self.blocks.entry(slot).or_default();

@@ -100,7 +100,10 @@ pub(super) async fn bytes_differ(
             chunk.is_kept()
                 || changed[part / (PIECE_BLOCKS / PART_BLOCKS) as usize] <= before.applied
         };
-        if theirs.progress.applied >= before.begun && differing.iter().any(is_unchanged) {
+        // Only slots are hashed, so coding changes the hashes too.
+        let is_comparable = theirs.progress.applied >= before.begun
+            && copyset.shared().last_coded() <= before.applied;
+        if is_comparable && differing.iter().any(is_unchanged) {
             return copyset.shared().keeps(chunk);
         }
 

@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 /// Versions of a record.
 const VERSIONS: Versions = Versions::new(&[
+    (4, Level::CODING),    // coded blocks
     (3, Level::REDIRECTS), // split parts, change bits
     (2, Level::SNAPSHOTS), // removed kept maps
     (1, Level::FIRST),     // changed and removed chunks
@@ -40,7 +41,7 @@ const RECORD_STEP: usize = 4096;
 /// A shorter file is not replaced, because a new one costs another sync.
 const REPLACED_FROM: u64 = 32 << 10;
 /// A file with more bytes for each map is mostly out of date, as after a deletion of snapshots. A
-/// map takes 4.4 KiB at most.
+/// map takes 5 KiB at most.
 const BYTES_PER_MAP_MAX: u64 = 16 << 10;
 
 /// The part of a map file that a checkpoint names. The default is none, which has no chunks.

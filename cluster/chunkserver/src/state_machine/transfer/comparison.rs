@@ -42,7 +42,7 @@ impl Difference {
         let told = entry.known_parts();
         let parts = told.unwrap_or_else(|| {
             let old = store.get(entry.id).map(|chunk| chunk.map()).unwrap_or_default();
-            parts_by_piece(|part| old.blocks(part) != 0)
+            parts_by_piece(|part| old.blocks_in_slots(part) != 0)
         });
 
         for piece in (0..PIECES).filter(|piece| (missing >> piece) & 1 == 1) {

@@ -14,7 +14,8 @@
 //! if a recipe has a split part or change bits.
 //!
 //! Version 4 has after the recipes, for each piece of each chunk, one bit for each of its parts
-//! that has any block, u8. Its shares may carry [`Loan`]s.
+//! that has any block, u8. Then follows the [state of coding](crate::state_machine::fence::coding).
+//! Its shares may carry [`Loan`]s, and its recipes coded blocks, whose data is not sent.
 //!
 //! Item n is piece n % 32 of chunk n / 32 of the manifest: block count u32 | (block u32, checksum
 //! u32)* | data of the blocks. Blocks that are not there are not sent.
@@ -25,6 +26,7 @@ use crate::state_machine::checkpoint::{
     take_fence, take_position,
 };
 use crate::state_machine::fence::FenceTable;
+use crate::state_machine::fence::coding::CodingState;
 use crate::state_machine::last_change::PieceIndexes;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES};
@@ -37,7 +39,7 @@ use spline_types::{CopysetId, Era, Level, Versions};
 
 /// Versions of manifest and items.
 const VERSIONS: Versions = Versions::new(&[
-    (SLOTS, Level::SPACE),    // the parts of each piece, loans
+    (SLOTS, Level::SPACE),    // the parts of each piece, loans, coding
     (3, Level::REDIRECTS),    // recipes with split parts and change bits
     (ERAS, Level::SNAPSHOTS), // kept maps, recipes
     (1, Level::FIRST),        // pieces of 128 blocks
@@ -95,7 +97,7 @@ impl Entry {
     /// Returns one bit for each piece of `chunk` that may differ from the sender's. The chunk has
     /// all changes up to `index`.
     pub(super) async fn wrong_in(&self, chunk: &Chunk, index: u64) -> Result<u32, StoreError> {
-        if chunk.parts() == 0 {
+        if chunk.map().parts_in_slots() == 0 {
             return Ok(self.pieces);
         }
         let here = chunk.summary().await?.pieces;
@@ -126,7 +128,7 @@ impl Entry {
 impl Manifest {
     /// The first level that has everything in it.
     pub(super) fn level(&self) -> Level {
-        if self.chunks.iter().any(|entry| entry.parts.is_some()) {
+        if self.chunks.iter().any(|entry| entry.parts.is_some()) || !self.fence.coding.is_unused() {
             return Level::SPACE;
         }
         let of_fence = if self.fence.eras().is_empty() { Level::FIRST } else { Level::SNAPSHOTS };
@@ -171,6 +173,7 @@ impl Manifest {
                 let parts = entry.parts.unwrap_or([u8::MAX; _]);
                 entry.present().for_each(|piece| out.put_u8(parts[piece as usize]));
             }
+            self.fence.coding.encode(&mut out);
         }
 
         let crc = crc32c(&out);
@@ -253,6 +256,7 @@ impl Manifest {
                 }
                 entry.parts = Some(parts);
             }
+            fence.coding = CodingState::decode(&mut body).map_err(short)?;
             for family in chunks.chunk_by_mut(|one, next| one.id.chunk == next.id.chunk) {
                 let loans = find_loans(family.iter().map(|it| (it.id, it.recipe.as_ref())));
                 family.iter_mut().zip(loans).for_each(|(entry, loans)| entry.loans = loans);

@@ -3,11 +3,12 @@
 //! Made by the state machine between two batches, then read by raft. Must not know: what the
 //! receiver has.
 //!
-//! A *plain* chunk, without eras and clone bitmap, is read as it is when its turn comes, because
-//! the log is applied again on top. For the others that is wrong: an entry may keep a map, or skip
-//! what is covered. Their slots get a name until they are sent, so that writes go to other slots
-//! meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet to read
-//! it; the next one goes on. So does a guest that needs the space of those [`Pins`].
+//! A *plain* chunk, without eras, clone bitmap and stripe, is read as it is when its turn comes,
+//! because the log is applied again on top. For the others that is wrong: an entry may keep a map,
+//! or skip what is covered. Their slots get a name until they are sent, so that writes go to other
+//! slots meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet
+//! to read it; the next one goes on. So does the first stripe of any chunk, and a guest that needs
+//! the space of those [`Pins`].
 //!
 //! Blocks that do not match their checksums are repaired before they are sent, if that is possible.
 
@@ -22,6 +23,7 @@ use crate::state_machine::{Shared, index_of};
 use crate::store::chunk::{Blocks, PIECE_BLOCKS, PIECES, Summary};
 use crate::store::chunk_map::{Map, Slot};
 use crate::store::chunk_store::{Steps, drop_many};
+use crate::store::map_history::History;
 use crate::store::{Chunk, MapId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -46,6 +48,8 @@ pub struct Source {
     /// What is yet to be sent, by its number in the manifest.
     unsent: BTreeMap<u32, Content>,
     pins: Arc<Pins>,
+    /// As the state machine had counted them when the transfer began.
+    first_stripes: u64,
 }
 
 impl Drop for Source {
@@ -115,6 +119,7 @@ impl Source {
         // cover, the receiver would answer otherwise.
         let is_needed = fence.deleted() != shared.durable().fence.deleted()
             || !fence.eras().is_empty()
+            || !fence.coding.is_unused()
             || !are_all_plain;
         if !is_needed {
             return None;
@@ -137,7 +142,8 @@ impl Source {
     fn empty(shared: Arc<Shared>, position: Option<LogPosition>, fence: FenceTable) -> Self {
         let manifest = Manifest { position, fence, chunks: Vec::new() };
         let (chunks, unsent) = (Some(Vec::new()), BTreeMap::new());
-        Self { shared, manifest, chunks, is_all_plain: false, unsent, pins: Arc::default() }
+        let (pins, first_stripes) = (Arc::default(), shared.first_stripes.load(Ordering::SeqCst));
+        Self { shared, manifest, chunks, is_all_plain: false, unsent, pins, first_stripes }
     }
 
     fn add(&mut self, family: &[MapId]) {
@@ -159,16 +165,16 @@ async fn plain_chunks(shared: &Shared) -> Vec<ChunkCapture> {
 }
 
 fn is_plain(shared: &Shared, key: MapId) -> bool {
-    let era = shared
-        .fence
-        .read()
-        .expect("no panic under the lock")
-        .eras()
-        .get(&key.chunk.volume)
-        .map(|eras| eras.era);
+    let fence = shared.fence.read().expect("no panic under the lock");
+    let era = fence.eras().get(&key.chunk.volume).map(|eras| eras.era);
+    let is_pending = fence.coding.pending().is_some_and(|pending| pending.chunk == key.chunk);
+    drop(fence);
+
+    let has_no_history = |chunk: Arc<Chunk>| chunk.map().history == History::PLAIN;
     !key.is_kept()
         && era <= Some(Era::FIRST)
-        && shared.store.get(key).is_none_or(|chunk| chunk.map().history.is_plain())
+        && !is_pending
+        && shared.store.get(key).is_none_or(has_no_history)
 }
 
 /// `apply` waits for this, so it only names the slots.
@@ -247,8 +253,12 @@ impl Content {
     }
 
     /// Checks that what was just read may be sent.
-    fn ensure_valid(&self, shared: &Shared) -> io::Result<()> {
+    fn ensure_valid(&self, shared: &Shared, first_stripes: u64) -> io::Result<()> {
         match self {
+            // It may have had a stripe while it was read, and have none now.
+            Self::Plain(_) if shared.first_stripes.load(Ordering::SeqCst) != first_stripes => {
+                Err(io::Error::other("a chunk has got its first stripe, the copy begins again"))
+            }
             Self::Plain(id) if !is_plain(shared, (*id).into()) => Err(io::Error::other(format!(
                 "a volume has got its first snapshot, the copy begins again: chunk={id}"
             ))),
@@ -285,6 +295,7 @@ async fn list(
     shared: &Shared,
     chunks: Vec<ChunkCapture>,
     index: u64,
+    first_stripes: u64,
 ) -> io::Result<(Vec<Entry>, BTreeMap<u32, Content>)> {
     let mut entries = Vec::new();
     let mut contents = BTreeMap::new();
@@ -296,15 +307,15 @@ async fn list(
                 Some(chunk) => (chunk.summary().await?, chunk.map()),
                 None => (Summary::default(), Arc::default()),
             };
-            content.ensure_valid(shared)?;
+            content.ensure_valid(shared, first_stripes)?;
 
             let pieces =
                 digests.iter().rev().fold(0, |bits, digest| bits << 1 | u32::from(*digest != 0));
             // The receiver gets later changes from the log.
             let changed = Some(shared.freshness().of(id.chunk).map(|changed| changed.min(index)));
             if pieces != 0 || recipe.is_some() {
-                let parts =
-                    (level >= Level::SPACE).then(|| parts_by_piece(|part| map.blocks(part) != 0));
+                let parts = (level >= Level::SPACE)
+                    .then(|| parts_by_piece(|part| map.blocks_in_slots(part) != 0));
                 let loans = Vec::new();
                 contents.insert(entries.len() as u32, content);
                 entries.push(Entry { id, digest, pieces, digests, changed, recipe, parts, loans });
@@ -325,7 +336,7 @@ impl SnapshotSource for Source {
             let manifest = std::mem::take(&mut self.manifest);
             self.shared.note_outgoing(&self.pins);
             let (chunks, contents) =
-                list(&self.shared, chunks, index_of(manifest.position)).await?;
+                list(&self.shared, chunks, index_of(manifest.position), self.first_stripes).await?;
             self.unsent = contents;
             let copyset = self.shared.copyset;
             blocking(move || Ok(Manifest { chunks, ..manifest }.encode(copyset))).await
@@ -336,7 +347,7 @@ impl SnapshotSource for Source {
         // The receiver asks in the order of the manifest.
         drop_before(&mut self.unsent, &(item / PIECES));
         let content = self.unsent.get(&(item / PIECES)).cloned();
-        let shared = Arc::clone(&self.shared);
+        let (shared, first_stripes) = (Arc::clone(&self.shared), self.first_stripes);
         self.pins.sends_since.get_or_init(Instant::now);
 
         // Pinned before the next read is asked for, which may release this chunk.
@@ -354,7 +365,7 @@ impl SnapshotSource for Source {
             if blocks.has_damage {
                 blocks = content.repair(&shared, piece).await?.unwrap_or(blocks);
             }
-            content.ensure_valid(&shared)?;
+            content.ensure_valid(&shared, first_stripes)?;
             Ok(encode_item(&blocks))
         })
     }

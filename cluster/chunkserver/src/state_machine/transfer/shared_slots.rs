@@ -74,7 +74,7 @@ impl Owners {
             for block in (0..PART_BLOCKS).filter(|block| placement.has(*block)) {
                 // The carrier may have another version of the block, from its second slot.
                 let has_room =
-                    |share: &u32| (shares[*share as usize].blocks(part) >> block) & 1 == 0;
+                    |share: &u32| (shares[*share as usize].blocks_in_slots(part) >> block) & 1 == 0;
                 let owner = owners.and_then(|owners| owners[block as usize]);
                 let owner = owner.or(carrier.filter(has_room));
                 let back = number - owner.unwrap_or(number);
@@ -101,7 +101,7 @@ impl Owners {
 
         for Origin { blocks, back } in [origins.top, origins.base] {
             let share = &mut shares[(number - back) as usize];
-            let new = layout.only(blocks & !share.blocks(part));
+            let new = layout.only(blocks & !share.blocks_in_slots(part));
             if new == Layout::EMPTY {
                 continue;
             }
@@ -224,7 +224,9 @@ impl Recipe {
     /// The first level that has everything in it.
     pub(super) fn level(&self) -> Level {
         let has_splits = self.runs.iter().any(|(_, origins)| origins.is_split());
-        if has_splits || self.history.change_bits.is_some() {
+        if self.history.coded.is_some() {
+            Level::CODING
+        } else if has_splits || self.history.change_bits.is_some() {
             Level::REDIRECTS
         } else {
             Level::SNAPSHOTS
@@ -312,7 +314,7 @@ mod tests {
     }
 
     fn shares(family: &[Arc<Map>], level: Level) -> Vec<u16> {
-        take_apart(family, level).iter().map(|(share, _)| share.blocks(0)).collect()
+        take_apart(family, level).iter().map(|(share, _)| share.blocks_in_slots(0)).collect()
     }
 
     #[test]

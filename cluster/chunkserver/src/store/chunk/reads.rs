@@ -85,7 +85,7 @@ impl Chunk {
         let blocks = blocks_of(range);
         let (runs, releases) = {
             let state = self.shared();
-            (state.map.runs(blocks.clone()), self.releases.load(Ordering::SeqCst))
+            (state.map.slot_runs(blocks.clone()), self.releases.load(Ordering::SeqCst))
         };
         let [Run { start: Start::At(slot, skip), .. }] = runs[..] else {
             return Err(Decline::Scattered);
@@ -113,7 +113,8 @@ impl Chunk {
         })
     }
 
-    /// Reads a range, in pieces that follow one another. Blocks that are not there read as zeros.
+    /// Reads a range, in pieces that follow one another. Only the slots are read, so coded blocks
+    /// are zeros here, as holes are.
     ///
     /// # Errors
     /// `Corrupt` if a block does not match its checksum or the disk can not read it; `Short`; `Io`.
@@ -200,7 +201,11 @@ impl Chunk {
     async fn load(&self, blocks: Range<u32>) -> Result<BlockRuns, StoreError> {
         let (mut runs, has_splits, releases) = {
             let state = self.shared();
-            (state.map.runs(blocks), state.map.has_splits(), self.releases.load(Ordering::SeqCst))
+            (
+                state.map.slot_runs(blocks),
+                state.map.has_splits(),
+                self.releases.load(Ordering::SeqCst),
+            )
         };
         runs.retain(|run| run.start != Start::Nowhere);
 
@@ -384,7 +389,7 @@ mod tests {
             map.set(part as usize, Layout::new(Placement::at(Slot(top), mask), base));
         }
 
-        let mut runs = map.runs(0..4 * PART_BLOCKS);
+        let mut runs = map.slot_runs(0..4 * PART_BLOCKS);
         runs.retain(|run| run.start != Start::Nowhere);
         let span = |group: &Vec<&Run>| group[0].blocks.start..group[group.len() - 1].blocks.end;
         let spans: Vec<_> = in_line_groups(&runs).iter().map(span).collect();

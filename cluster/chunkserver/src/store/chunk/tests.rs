@@ -151,7 +151,7 @@ fn imports_write_whole_parts_in_line_and_over_what_an_earlier_owner_has_left() {
     let read = wait(io.read(second, 4 * PART_BLOCKS as usize));
     let (stored, _) = read.expect("reads").expect("is readable");
     assert!(stored == numbered(PART_BLOCKS..5 * PART_BLOCKS), "the slots have the data");
-    assert_eq!(chunk.parts(), 1, "before the map has them");
+    assert_eq!(chunk.map().parts_in_slots(), 1, "before the map has them");
 
     for import in imports {
         wait(io.retry(|| chunk.import(&import))).expect("imports");
@@ -178,5 +178,5 @@ fn an_import_that_is_given_up_frees_its_slots() {
     wait(import.write(ImportWrites::Large)).expect("writes");
     drop([import, again]);
     assert_eq!(io.slabs.usage().used, one_slot);
-    assert_eq!(chunk.parts(), 1);
+    assert_eq!(chunk.map().parts_in_slots(), 1);
 }

@@ -127,6 +127,7 @@ impl Chunk {
         }
         let blocks = first as u32 * PART_BLOCKS..(first + slots.len()) as u32 * PART_BLOCKS;
         state.note_write(&blocks);
+        self.end_coding(&mut state, &blocks);
     }
 
     /// Makes a range zeros. Whole blocks then count as never written; parts of blocks are
@@ -142,7 +143,7 @@ impl Chunk {
     ) -> Result<Vec<DamagedBlock>, StoreError> {
         let mut damaged = Vec::new();
         for part in partial_blocks(range) {
-            if self.shared().map.has(part.offset() / CHUNK_BLOCK_BYTES) {
+            if self.shared().map.is_in_slot(part.offset() / CHUNK_BLOCK_BYTES) {
                 damaged.extend(self.write(
                     part,
                     &Bytes::from_static(&ZERO_BLOCK[..part.length() as usize]),
@@ -162,6 +163,7 @@ impl Chunk {
             self.clear(&mut state, part, within(part, &blocks).1);
         }
         state.doubtful.retain(|block| !blocks.contains(block));
+        self.end_coding(&mut state, &blocks);
     }
 
     /// Removes whole parts of a chunk that no file names, so that their slots need not wait for a
@@ -170,7 +172,7 @@ impl Chunk {
         let mut state = self.exclusive();
         state.summary = None;
         for part in parts_of(&blocks) {
-            if state.map.blocks(part) != 0 {
+            if state.map.blocks_in_slots(part) != 0 {
                 self.note_release();
                 let layout = state.map.layout(part);
                 Arc::make_mut(&mut state.map).set(part, Layout::EMPTY);
@@ -218,7 +220,7 @@ impl Chunk {
             };
 
             let fits = bytes.len() == BLOCK
-                && state.map.has(block)
+                && state.map.is_in_slot(block)
                 && !state.is_unknown(block, stored_sum)
                 && !state.overlaid.contains(&block)
                 && match proof {
@@ -314,6 +316,7 @@ impl Chunk {
         merge: Merge,
     ) -> Result<MergedBlock, StoreError> {
         let block = offset / CHUNK_BLOCK_BYTES;
+        debug_assert!(!state.map.has_coded(&(block..block + 1)), "a coded block is filled first");
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
         let mut is_marked = false;
@@ -381,6 +384,7 @@ impl Chunk {
             self.enter(state, part, Layout::new(top, base));
             self.note_written(state, slot);
         }
+        self.end_coding(state, blocks);
         Ok(move |block| new.has(part_of(block)))
     }
 

@@ -8,11 +8,14 @@
 use super::ChunkStore;
 use crate::store::StoreError;
 use crate::store::chunk::{Merge, partial_blocks};
-use crate::store::chunk_map::{Parts, Slot};
+use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::Moment;
 use bytes::Bytes;
 use spline_types::limits::CHUNK_PART_BYTES;
-use spline_types::{ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Era, Fault, Invalid};
+use spline_types::{
+    ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Era, Fault, Invalid, Unavailable,
+};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A change that has passed the fence.
@@ -40,9 +43,16 @@ pub struct PartsInSlots<'a> {
     pub sums: &'a [u32],
 }
 
+/// The coded blocks of which a range covers only a part.
+pub(crate) fn coded_edges(map: &Map, range: ChunkRange) -> impl Iterator<Item = Range<u32>> {
+    let edges = map.history.coded.iter().flat_map(move |_| partial_blocks(range));
+    edges.map(CloneBitmap::blocks_of).filter(|block| map.has_coded(block))
+}
+
 impl ChunkStore {
     /// Applies a change. The inner error is `Uncovered`, if it writes a part of a block without
-    /// cover. Nothing is changed then.
+    /// cover, and `Overloaded` for a part of a coded block: its sender tries again, and the leader
+    /// then fills the block first. Nothing is changed in both cases.
     ///
     /// # Errors
     /// As [`ChunkStore::write`]. The change must then be applied again.
@@ -58,6 +68,9 @@ impl ChunkStore {
         let bitmap = map.as_ref().map_or(absent, |map| map.history.covered());
         if partial_blocks(range).any(|edge| !bitmap.has_any(edge)) {
             return Ok(Err(Fault::Invalid(Invalid::Uncovered)));
+        }
+        if map.as_ref().is_some_and(|map| coded_edges(map, range).next().is_some()) {
+            return Ok(Err(Fault::Unavailable(Unavailable::Overloaded)));
         }
         let gaps: Vec<_>;
         let ranges = if op == ChunkOp::CopyUp {

@@ -90,7 +90,7 @@ impl ChunkStore {
     }
 
     /// Drops the dead maps of one chunk. Returns how many maps it had.
-    fn drop_dead_of(&self, id: ChunkId, newest_before: impl Fn(Era) -> Era) -> usize {
+    pub(super) fn drop_dead_of(&self, id: ChunkId, newest_before: impl Fn(Era) -> Era) -> usize {
         let _still = self.still();
         let all = self.maps_of(id);
         let (mut has_dropped, mut has_splits) = (false, false);

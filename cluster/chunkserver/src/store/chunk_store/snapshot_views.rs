@@ -19,6 +19,8 @@ pub struct ChunkView {
     id: ChunkId,
     view: View,
     candidate: Option<(Arc<Chunk>, Arc<Map>)>,
+    /// As [`Chunk::codings`], before the map was taken.
+    codings: u64,
 }
 
 impl ChunkView {
@@ -33,14 +35,17 @@ impl ChunkStore {
     /// Returns a chunk as a view has it now. What is read from it counts only if it [is
     /// current](ChunkStore::is_current) afterwards.
     pub fn view(&self, id: ChunkId, view: View) -> ChunkView {
-        let candidate = self.candidate(id, view).map(|chunk| (Arc::clone(&chunk), chunk.map()));
-        ChunkView { id, view, candidate }
+        let chunk = self.candidate(id, view);
+        let codings = chunk.as_ref().map_or(0, |chunk| chunk.codings());
+        let candidate = chunk.map(|chunk| (Arc::clone(&chunk), chunk.map()));
+        ChunkView { id, view, candidate, codings }
     }
 
-    /// Whether the view still means the same map. For a living snapshot that changes once.
+    /// Whether the view still means the same map, with the same stripe.
     pub fn is_current(&self, viewed: &ChunkView) -> bool {
         let Some((chunk, _)) = &viewed.candidate else { return true };
         self.candidate(viewed.id, viewed.view).is_some_and(|again| Arc::ptr_eq(&again, chunk))
+            && chunk.codings() == viewed.codings
     }
 
     /// Compares all chunks of a snapshot with an older one, which need not live.
@@ -136,7 +141,7 @@ fn may_differ(old: Option<&Map>, new: Option<&Map>) -> ChangeBits {
 
     let mut bits = ChangeBits(std::array::from_fn(|word| before.0[word] ^ after.0[word]));
     for map in old.into_iter().chain(new) {
-        bits.0.iter_mut().zip(map.words()).for_each(|(word, data)| *word |= data);
+        bits.0.iter_mut().zip(map.data_words()).for_each(|(word, data)| *word |= data);
     }
     bits
 }

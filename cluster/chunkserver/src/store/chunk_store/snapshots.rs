@@ -70,6 +70,7 @@ impl ChunkStore {
         let next = match wanted {
             Some(wanted) => {
                 history.bitmap.clone_from(&wanted.map().history.bitmap);
+                history.coded.clone_from(&wanted.map().history.coded);
                 self.fork(&wanted, id.into())
             }
             // The layer shows again. Only a map can tell the next backup so.

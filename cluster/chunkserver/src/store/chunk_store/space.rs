@@ -5,7 +5,7 @@
 
 use super::ChunkStore;
 use crate::store::chunk::{Chunk, partial_blocks};
-use crate::store::chunk_map::{Location, Parts, Slot, parts_of};
+use crate::store::chunk_map::{Location, Map, Parts, Slot, parts_of};
 use crate::store::map_history::{MapId, Moment};
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, CloneBitmap, VolumeId};
 use std::ops::RangeInclusive;
@@ -16,6 +16,9 @@ use std::sync::Arc;
 pub struct SlotNeed {
     /// For parts that are new, or that a snapshot holds. All replicas need these.
     pub lasting: u64,
+    /// For coded parts that no snapshot holds. All replicas need these until the chunk is coded
+    /// again.
+    pub overwritten: u64,
     /// For parts that this replica holds for a while: for its log, its last checkpoint, or a copy
     /// to a peer.
     pub passing: u64,
@@ -37,13 +40,20 @@ impl ChunkStore {
 
         let mut need = SlotNeed::default();
         let mut write = |range| {
-            for part in parts_of(&CloneBitmap::blocks_of(range)) {
+            let blocks = CloneBitmap::blocks_of(range);
+            for part in parts_of(&blocks) {
                 match map.layout(part).top().location {
-                    Location::Nowhere if op == ChunkOp::Discard => continue,
+                    Location::Nowhere if op == ChunkOp::Discard && !map.has_coded(&blocks) => {
+                        continue;
+                    }
+                    Location::Nowhere if self.is_overwrite(id, &map, part, now) => {
+                        need.overwritten += 1;
+                    }
                     Location::Nowhere => need.lasting += 1,
                     _ if map.history.is_needed(now) => need.lasting += 1,
                     Location::At(slot)
-                        if !map.history.is_plain() && self.disk.slabs.is_shared(slot) =>
+                        if (!map.history.is_plain() || map.history.coded.is_some())
+                            && self.disk.slabs.is_shared(slot) =>
                     {
                         if self.is_kept(id, part, slot) {
                             need.lasting += 1;
@@ -65,6 +75,14 @@ impl ChunkStore {
             write(range)
         };
         need
+    }
+
+    /// Whether a part is coded, and only the living map needs it.
+    fn is_overwrite(&self, chunk: ChunkId, living: &Map, part: usize, now: Moment) -> bool {
+        let holds = |it: &Arc<Chunk>| it.key().is_kept() && it.map().coded_blocks(part) != 0;
+        living.coded_blocks(part) != 0
+            && !living.history.is_needed(now)
+            && !self.shared().range(MapId::all_of(chunk)).rev().any(holds)
     }
 
     /// Whether a kept map has blocks of a part in this slot.

@@ -97,7 +97,7 @@ impl Bench {
     /// Changes a byte of a block on disk.
     fn write_raw(&self, block: u32, skip: u64, bytes: &[u8]) {
         let map = self.chunk().map();
-        let Start::At(slot, before) = map.runs(block..block + 1)[0].start else {
+        let Start::At(slot, before) = map.slot_runs(block..block + 1)[0].start else {
             panic!("is not there")
         };
         let slab = self.slabs.find(slot).expect("is there");

@@ -5,39 +5,85 @@
 
 use super::ChunkStore;
 use crate::store::chunk::Chunk;
-use crate::store::chunk_map::Map;
+use crate::store::chunk_map::{Map, PARTS, Parts};
 use crate::store::slab::SLOT_BYTES;
+use crate::store::stripe::BlockSet;
+use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkIndex, TenantId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Add, Sub};
 use std::sync::{Arc, MutexGuard};
 
 /// A count ends with the chunk in which it has visited so many maps. That takes some milliseconds.
 const RECOUNT_MAPS: usize = 16_384;
 
-/// The bytes that the chunks of a copyset take on disk.
+/// The bytes that the chunks of a copyset take.
+#[derive(Default)]
 pub struct StoredBytes {
-    /// By volume, with those of its snapshots.
+    /// By volume, with those of its snapshots. A part counts once, coded or not.
     pub volumes: Vec<(VolumeId, u64)>,
+    /// The coded blocks of those volumes that have any.
+    pub coded: Vec<(VolumeId, u64)>,
     /// Of all volumes, what only snapshots hold.
     pub snapshots: u64,
+    /// What this replica takes on its disk.
+    pub replica: u64,
+    /// What each shard takes on its disk.
+    pub shard: u64,
+    /// The number of stripes.
+    pub stripes: u64,
 }
 
 #[derive(Clone, Copy, Default)]
 struct SlotCount {
+    /// With the coded parts.
     all: u64,
     /// Those that only snapshots hold.
     snapshots: u64,
+    /// Those that are slots of this replica.
+    own: u64,
+    coded_blocks: u64,
+    rows: u64,
+    stripes: u64,
 }
 
 impl SlotCount {
     /// Takes all maps of a chunk, in order.
     fn of(id: ChunkId, chunks: &[Arc<Chunk>]) -> Self {
-        let slots = Map::count_slots(chunks.iter().map(|chunk| chunk.map()));
+        let own = Map::count_slots(chunks.iter().map(|chunk| chunk.map()));
+        let (mut stripe, mut coded, mut only_coded) = (None, BlockSet::EMPTY, Parts::default());
+        for map in chunks.iter().map(|chunk| chunk.map()) {
+            let Some(its) = &map.history.coded else { continue };
+            stripe = Some(its.stripe);
+            coded.add(&its.blocks);
+            let is_so = |part: &usize| its.blocks.0[*part] != 0 && map.blocks_in_slots(*part) == 0;
+            (0..PARTS).filter(is_so).for_each(|part| _ = only_coded.add(part));
+        }
+        let parts = own + stripe.map_or(0, |_| only_coded.iter().count() as u64);
+
         // Maps without data take memory, so they count against a tenant's limit too.
         let least = if id.volume.tenant().is_operator() { 0 } else { chunks.len() as u64 };
         let living = chunks.last().filter(|chunk| !chunk.key().is_kept());
-        let living = living.map_or(0, |chunk| u64::from(chunk.parts()));
-        Self { all: slots.max(least), snapshots: slots.saturating_sub(living) }
+        let living = living.map_or(0, |chunk| u64::from(chunk.map().data_parts()));
+        Self {
+            all: parts.max(least),
+            snapshots: parts.saturating_sub(living),
+            own,
+            coded_blocks: stripe.map_or(0, |_| coded.count().into()),
+            rows: stripe.map_or(0, |it| it.rows.count().into()),
+            stripes: stripe.is_some().into(),
+        }
+    }
+
+    fn with(self, other: Self, join: fn(u64, u64) -> u64) -> Self {
+        Self {
+            all: join(self.all, other.all),
+            snapshots: join(self.snapshots, other.snapshots),
+            own: join(self.own, other.own),
+            coded_blocks: join(self.coded_blocks, other.coded_blocks),
+            rows: join(self.rows, other.rows),
+            stripes: join(self.stripes, other.stripes),
+        }
     }
 }
 
@@ -54,9 +100,7 @@ impl VolumeCount {
         } else {
             self.chunks.insert(index, count)
         };
-        let before = before.unwrap_or_default();
-        self.sum.all = self.sum.all + count.all - before.all;
-        self.sum.snapshots = self.sum.snapshots + count.snapshots - before.snapshots;
+        self.sum = self.sum.with(count, u64::add).with(before.unwrap_or_default(), u64::sub);
     }
 }
 
@@ -76,13 +120,17 @@ impl ChunkStore {
 
     /// Returns the bytes on disk, as of the last [recount](ChunkStore::recount).
     pub fn stored_bytes(&self) -> StoredBytes {
-        let totals = self.totals();
-        let used = totals.volumes.iter().filter(|(_, count)| count.sum.all > 0);
-        let snapshots: u64 = totals.volumes.values().map(|count| count.sum.snapshots).sum();
-        StoredBytes {
-            volumes: used.map(|(volume, count)| (*volume, count.sum.all * SLOT_BYTES)).collect(),
-            snapshots: snapshots * SLOT_BYTES,
+        let mut stored = StoredBytes::default();
+        for (volume, VolumeCount { sum, .. }) in &self.totals().volumes {
+            let coded = sum.coded_blocks * u64::from(CHUNK_BLOCK_BYTES);
+            stored.volumes.extend((sum.all > 0).then_some((*volume, sum.all * SLOT_BYTES)));
+            stored.coded.extend((coded > 0).then_some((*volume, coded)));
+            stored.snapshots += sum.snapshots * SLOT_BYTES;
+            stored.replica += sum.own * SLOT_BYTES;
+            stored.shard += sum.rows * SLOT_BYTES;
+            stored.stripes += sum.stripes;
         }
+        stored
     }
 
     /// Counts the chunks that have changed. If these have very many maps, some are left to the next

@@ -29,6 +29,25 @@ impl Drop for Reservation {
     }
 }
 
+/// What asks for slots. It decides how deep into a full disk's spare they may come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Demand {
+    /// A change of a chunk.
+    Change(SpacePriority),
+    /// A fragment that stays, and that a full disk elsewhere or a lost shard waits for.
+    Fragment,
+    /// The overwrite of a coded part. Its slot is free again once the chunk is coded again.
+    Overwrite,
+    /// A fragment that frees at least as much of this disk as it takes.
+    Recoding,
+}
+
+impl From<SpacePriority> for Demand {
+    fn from(priority: SpacePriority) -> Self {
+        Self::Change(priority)
+    }
+}
+
 /// The slots that a change must leave to higher priorities, and to changes that are logged already.
 #[derive(Clone, Copy)]
 struct Kept {
@@ -48,11 +67,11 @@ impl Slabs {
     /// were applied, or after a checkpoint or merge.
     pub fn reserve_for(
         self: &Arc<Self>,
-        priority: SpacePriority,
+        demand: impl Into<Demand>,
         slots: u64,
     ) -> Result<Reservation, StoreError> {
         let mut state = self.lock();
-        let available = self.slots_for(&state, priority);
+        let available = self.slots_for(&state, demand.into());
         if slots > available {
             return Err(
                 match self.refusal(&state).unwrap_or(SlabRefusal::Short(Shortage::Space)) {
@@ -75,15 +94,15 @@ impl Slabs {
 
     /// Whether a change should take its `slots` piece by piece. If the peers promised as much at
     /// the same time, they would together take what it must leave.
-    pub fn needs_pieces(&self, priority: SpacePriority, slots: u64) -> bool {
+    pub fn needs_pieces(&self, demand: impl Into<Demand>, slots: u64) -> bool {
         let piece = u64::from(Self::PIECE_SLOTS);
         slots > piece
-            && (piece..PROMISERS * slots).contains(&self.slots_for(&self.lock(), priority))
+            && (piece..PROMISERS * slots).contains(&self.slots_for(&self.lock(), demand.into()))
     }
 
     /// How many slots of a full disk are open to a priority.
     pub fn reserve_slots(&self, priority: SpacePriority) -> u64 {
-        let kept = self.kept_from(priority);
+        let kept = self.kept_from(priority.into());
         (self.spare - kept.spare) + (self.late - kept.late)
     }
 
@@ -154,22 +173,26 @@ impl Slabs {
     }
 
     /// The first quarter of the spare slots takes the writes that make the disk full.
-    fn kept_from(&self, priority: SpacePriority) -> Kept {
+    fn kept_from(&self, demand: Demand) -> Kept {
+        use SpacePriority::{Background, Discard, Guest, Reserve};
         let (spare, late) = (self.spare, self.late);
-        match priority {
-            SpacePriority::Background | SpacePriority::Guest => Kept { spare: spare * 3 / 4, late },
-            SpacePriority::Discard => Kept { spare: spare / 2, late: late * 3 / 4 },
-            SpacePriority::Reserve => Kept { spare: spare / 8, late: late / 2 },
+        match demand {
+            Demand::Change(Background | Guest) => Kept { spare: spare * 3 / 4, late },
+            Demand::Fragment => Kept { spare: spare * 5 / 8, late: late * 7 / 8 },
+            Demand::Change(Discard) => Kept { spare: spare / 2, late: late * 3 / 4 },
+            Demand::Overwrite => Kept { spare: spare * 7 / 16, late: late * 5 / 8 },
+            Demand::Change(Reserve) | Demand::Recoding => Kept { spare: spare / 8, late: late / 2 },
         }
     }
 
-    /// How many slots a priority may take, free ones and those of slabs that can be made.
-    fn slots_for(&self, state: &State, priority: SpacePriority) -> u64 {
-        if priority <= SpacePriority::Guest && self.refusal(state).is_some() {
+    /// How many slots a demand may take, free ones and those of slabs that can be made.
+    fn slots_for(&self, state: &State, demand: Demand) -> u64 {
+        let is_ordinary = matches!(demand, Demand::Change(it) if it <= SpacePriority::Guest);
+        if is_ordinary && self.refusal(state).is_some() {
             return 0;
         }
 
-        let kept = self.kept_from(priority);
+        let kept = self.kept_from(demand);
         let growth = |kept_late: u64| {
             let limit = self.limit.saturating_add(self.late - kept_late);
             let fits = state.room.saturating_sub(kept_late);

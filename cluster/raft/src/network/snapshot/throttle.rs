@@ -48,7 +48,7 @@ impl Throttle {
     }
 
     /// Whether clients use this host, which has counted `requests` of them so far.
-    pub(super) fn has_clients(&self, requests: u64, now: Instant) -> bool {
+    pub(crate) fn has_clients(&self, requests: u64, now: Instant) -> bool {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.requests, requests) != requests {
             state.asked_at = Some(now);
@@ -58,7 +58,7 @@ impl Throttle {
 
     /// Returns when an item of `bytes` may be sent. `taken` is the time that the item before it
     /// took from clients. If that is zero, the item does not wait for the pauses of others either.
-    pub(super) fn next_send_time(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
+    pub(crate) fn next_send_time(&self, bytes: usize, taken: Duration, now: Instant) -> Instant {
         let by_rate = match self.bytes_per_second {
             0 => Duration::ZERO,
             rate => Duration::from_secs_f64(bytes as f64 / rate as f64),

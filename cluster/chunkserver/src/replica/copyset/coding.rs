@@ -1,0 +1,337 @@
+//! The task of a replica that codes. As leader it does one thing after the other: [`shard_moves`],
+//! [`sweep`], making [`new_stripes`], and [`filling`] blocks back.
+//!
+//! Started by the registry, and idle until the metadata server has an order for the copyset.
+//! [`coldness`] tells which data is cold, and [`plan`] what a stripe gains. Must not know: who
+//! reads, how shards are placed.
+//!
+//! All that it logs is bound to one leadership, and it is the only one that makes stripes. So while
+//! it works, stripes only ever lose their names.
+
+mod coldness;
+mod filling;
+mod new_stripes;
+mod plan;
+mod shard_moves;
+mod sweep;
+
+use super::{Copyset, fault_of};
+use crate::shards::stripes::{StripeError, Stripes};
+use crate::state_machine::command::{Command, decode_answer};
+use crate::store::Chunk;
+use crate::store::chunk_store::StoredBytes;
+use crate::store::stripe::{Stripe, StripeId};
+use bytes::Bytes;
+use coldness::Coldness;
+use filling::Filling;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use new_stripes::NewStripes;
+use shard_moves::ShardMoves;
+use spline_raft::{Leadership, Role};
+use spline_types::coding::{CodingOrder, CodingOrders, CodingReport, ShardId, ShardTable};
+use spline_types::lock::Mutex;
+use spline_types::{Fault, Unavailable, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use sweep::Sweeper;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The pause between two turns without work.
+const TURN_EVERY: Duration = Duration::from_millis(500);
+/// After so long, one kind of work lets the others have their turn.
+const SLICE: Duration = Duration::from_secs(5);
+/// Work that has failed is tried again after the first of these, and at most after the last.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The status shows work that has been failing for so long.
+const TROUBLE_AFTER: Duration = Duration::from_secs(30);
+/// The log of a copyset that has been idle for so long gives up the slots of its large writes.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// Most stripes that are remembered for a repair. A scrub finds the others.
+const SUSPECTS_MAX: usize = 64;
+
+const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
+
+/// Why a step of the leader has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+enum Failure {
+    /// It has lost its leadership, or the log takes no entry.
+    #[error("the copyset's log: {0}")]
+    Log(Fault),
+    #[error("the shard on chunkserver {}: {}", .0.chunkserver, .1)]
+    Shard(ShardId, Fault),
+    #[error(transparent)]
+    Stripe(#[from] StripeError),
+    #[error("no other replica has confirmed the data")]
+    Unconfirmed,
+    #[error("the leader's disk: {0}")]
+    Disk(Fault),
+    #[error("the replicas: {0}")]
+    Replicas(Fault),
+}
+
+/// What the task shares with requests and with the heartbeat.
+#[derive(Default)]
+pub(super) struct CodingProgress {
+    state: Mutex<ProgressState>,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct ProgressState {
+    /// Slots that overwrites have taken of a full disk's spare.
+    lent_slots: u64,
+    /// Stripes in which a read has met a missing or damaged fragment.
+    suspects: BTreeSet<StripeId>,
+    incomplete: Vec<ShardId>,
+    damaged_stripes: u64,
+    trouble: String,
+}
+
+impl CodingProgress {
+    pub(super) fn lent_slots(&self) -> u64 {
+        self.state.lock().lent_slots
+    }
+
+    /// Notes slots that an overwrite has taken, or with 0 that one waits.
+    pub(super) fn lend(&self, slots: u64) {
+        self.state.lock().lent_slots += slots;
+        self.wake.notify_one();
+    }
+
+    fn give_back(&self, slots: u64) {
+        let lent = &mut self.state.lock().lent_slots;
+        *lent = lent.saturating_sub(slots);
+    }
+}
+
+impl Copyset {
+    /// Has a stripe checked soon, if this replica leads.
+    pub(crate) fn suspect(&self, stripe: StripeId) {
+        let suspects = &mut self.coding.state.lock().suspects;
+        if suspects.len() < SUSPECTS_MAX {
+            suspects.insert(stripe);
+        }
+    }
+
+    /// Whether a volume is coded, or may be: the order is not known just after a start.
+    pub(super) fn codes(&self, volume: VolumeId) -> bool {
+        let orders = self.server.coding.borrow();
+        orders.of(self.shared.copyset).is_none_or(|it| it.after.is_some())
+            && !orders.excludes(volume)
+    }
+
+    /// What a leader reports; `None` if the copyset never had shards.
+    pub(crate) fn coding_report(&self, stored: &StoredBytes) -> Option<CodingReport> {
+        let logged = Some(self.fence().coding.clone()).filter(|it| !it.is_unused())?;
+        let is_settled = self.synced_by_all() >= logged.table_index();
+        let state = self.coding.state.lock();
+        Some(CodingReport {
+            table: logged.table(),
+            is_settled,
+            stripes: stored.stripes,
+            replica_bytes: stored.replica,
+            shard_bytes: stored.shard,
+            incomplete: state.incomplete.clone(),
+            damaged_stripes: state.damaged_stripes,
+            trouble: state.trouble.clone(),
+        })
+    }
+
+    /// The index up to which all members have this leader's log; 0 if that is not known. Learners
+    /// count, because a salvage may go on from one (`named_is_kept`).
+    fn synced_by_all(&self) -> u64 {
+        let (others, status) = (self.group.progress(), self.group.status());
+        let synced_by = |member: &_| match others.iter().find(|other| other.node == *member) {
+            Some(other) => other.matched,
+            None => status.durable.filter(|_| *member == self.group.node()).map(|it| it.index),
+        };
+        let least = status.voters.iter().chain(&status.learners).map(synced_by).min();
+        least.flatten().filter(|_| status.role == Role::Leader && status.is_settled).unwrap_or(0)
+    }
+}
+
+/// The leader, for one turn.
+#[derive(Clone, Copy)]
+struct Leader<'a> {
+    copyset: &'a Copyset,
+    leadership: Leadership,
+    term: u64,
+    orders: &'a CodingOrders,
+    order: &'a CodingOrder,
+}
+
+impl<'a> Leader<'a> {
+    /// Returns an index at which the command is applied.
+    async fn log(&self, command: Command, payload: Bytes) -> Result<u64, Failure> {
+        let Copyset { group, shared, .. } = self.copyset;
+        let logged = command.encode(payload, shared.level());
+        let answer = group.propose_in(Some(self.leadership), logged).await;
+        answer.map_err(fault_of).and_then(|it| decode_answer(&it)).map_err(Failure::Log)?;
+        Ok(self.begun())
+    }
+
+    /// No entry after this one has had any effect here.
+    fn begun(&self) -> u64 {
+        self.copyset.shared.begun.load(Ordering::Acquire)
+    }
+
+    /// Cancels the pending stripe, also that of an earlier leader. Returns all stripes that maps
+    /// name afterwards.
+    async fn named_stripes(&self) -> Result<BTreeMap<StripeId, Stripe>, Failure> {
+        self.log(Command::Begin(None), Bytes::new()).await?;
+        let (shared, mut found) = (&self.copyset.shared, BTreeMap::new());
+        let note = |_, chunk: &Chunk| {
+            found.extend(chunk.map().history.coded.iter().map(|it| (it.stripe.id, it.stripe)));
+        };
+        shared.drop_all_dead().await;
+        shared.store.for_each_map(note).await;
+
+        // After a change of leaders, a replica transfer may have replaced the maps.
+        self.ensure_leading().map(|()| found)
+    }
+
+    fn ensure_leading(&self) -> Result<(), Failure> {
+        let status = self.copyset.group.status();
+        let leads = status.role == Role::Leader && status.term == self.term;
+        leads.then_some(()).ok_or(Failure::Log(NOT_LEADER))
+    }
+
+    fn table(&self) -> ShardTable {
+        self.copyset.shared.shards()
+    }
+
+    fn stripes(&self) -> Option<Stripes<'a>> {
+        self.copyset.stripes(self.table())
+    }
+
+    /// Runs work on one stripe, within the limits of replica transfers. It moves `bytes`.
+    async fn paced<T>(&self, bytes: usize, work: impl Future<Output = T>) -> T {
+        let server = &self.copyset.server;
+        let memory = server.stripe_permits.acquire().await;
+        let begun = Instant::now();
+        let done = work.await;
+        drop(memory);
+
+        tokio::time::sleep_until(server.host.pace(bytes, begun.elapsed())).await;
+        done
+    }
+}
+
+/// When one kind of work may run again, and why it has failed.
+#[derive(Default)]
+struct Retry {
+    failing: Option<Failing>,
+}
+
+struct Failing {
+    since: Instant,
+    next: Instant,
+    why: Failure,
+}
+
+impl Retry {
+    /// Runs work unless that has failed just now. It returns whether there is more to do.
+    async fn run(&mut self, work: BoxFuture<'_, Result<bool, Failure>>) -> bool {
+        if self.failing.as_ref().is_some_and(|failing| Instant::now() < failing.next) {
+            return false;
+        }
+
+        let outcome = work.await;
+        let now = Instant::now();
+        let since = self.failing.take().map_or(now, |failing| failing.since);
+        outcome.unwrap_or_else(|why| {
+            tracing::debug!(%why, "work on stripes is tried again");
+            let next = now + ((now - since) / 2).clamp(RETRY_MIN, RETRY_MAX);
+            self.failing = Some(Failing { since, next, why });
+            false
+        })
+    }
+
+    fn trouble(&self) -> Option<Failure> {
+        self.failing.as_ref().filter(|it| it.since.elapsed() >= TROUBLE_AFTER).map(|it| it.why)
+    }
+}
+
+/// What a leader remembers from turn to turn.
+#[derive(Default)]
+struct Work {
+    term: u64,
+    moves: ShardMoves,
+    sweeper: Sweeper,
+    new_stripes: NewStripes,
+    filling: Filling,
+    retries: [Retry; 4],
+}
+
+impl Work {
+    /// Returns whether the next turn should follow at once.
+    async fn turn(&mut self, leader: Leader<'_>, cold: Option<u64>) -> bool {
+        let Self { moves, sweeper, new_stripes, filling, retries, .. } = self;
+        let [moving, sweeping, coding, filling_back] = retries;
+        let mut has_more = moving.run(moves.advance(leader).boxed()).await;
+        has_more |= sweeping.run(sweeper.advance(leader).boxed()).await;
+        has_more |= coding.run(new_stripes.advance(leader, cold, sweeper).boxed()).await;
+        has_more |= filling_back.run(filling.advance(leader).boxed()).await;
+
+        let trouble = retries.iter().find_map(Retry::trouble);
+        let mut state = leader.copyset.coding.state.lock();
+        if let Some(why) = trouble.filter(|_| state.trouble.is_empty()) {
+            tracing::warn!(copyset = %leader.order.copyset, %why, "work on stripes keeps failing");
+        }
+        state.trouble = trouble.map(|why| why.to_string()).unwrap_or_default();
+        has_more
+    }
+}
+
+/// Runs until the replica has stopped.
+pub(crate) fn run(copyset: Arc<Copyset>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        copyset.shared.stop.run_until_cancelled(take_turns(&copyset)).await;
+    })
+}
+
+async fn take_turns(copyset: &Copyset) {
+    let Copyset { shared, group, .. } = copyset;
+    let mut all_orders = copyset.server.coding.subscribe();
+    let (mut coldness, mut work) = (Coldness::default(), Work::default());
+    let mut purged_at = shared.last_coded();
+    loop {
+        let has_order = |all: &Arc<CodingOrders>| all.of(shared.copyset).is_some();
+        let Ok(orders) = all_orders.wait_for(has_order).await.map(|it| Arc::clone(&it)) else {
+            return;
+        };
+        let Some(order) = orders.of(shared.copyset) else { continue };
+        let (now, applied) = (Instant::now(), group.applied().unwrap_or(0));
+        coldness.note(applied, order.after, now);
+
+        let status = group.status();
+        let leadership =
+            if status.role == Role::Leader { group.leadership().await.ok() } else { None };
+        if status.role != Role::Leader || status.term != work.term {
+            work = Work { term: status.term, ..Work::default() };
+            *copyset.coding.state.lock() = ProgressState::default();
+        }
+        if let Some(leadership) = leadership {
+            let leader = Leader { copyset, leadership, term: status.term, orders: &orders, order };
+            if work.turn(leader, order.after.and_then(|after| coldness.index(after, now))).await {
+                continue;
+            }
+        }
+
+        // The log still names the slots of the last large writes, although their data is coded.
+        let is_needed = leadership.is_some() && copyset.synced_by_all() < applied;
+        if shared.last_coded() > purged_at && coldness.idle_for(now) >= IDLE_AFTER && !is_needed {
+            purged_at = shared.last_coded();
+            let _one = copyset.server.freeing.lock().await;
+            if group.applied() == Some(applied) && group.checkpoint().await.is_err() {
+                return;
+            }
+        }
+        let _ = tokio::time::timeout(TURN_EVERY, copyset.coding.wake.notified()).await;
+    }
+}
