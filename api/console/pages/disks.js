@@ -76,7 +76,7 @@ function condition(disk) {
   if (disk.state !== "up") return [disk.state, "bad"];
   if (disk.full) return ["full", "bad"];
   if (disk.smart === "failing") return ["may fail soon", "warn"];
-  if (disk.drain) return [disk.copysets ? "draining" : "drained", "info"];
+  if (disk.drain) return [disk.copysets + disk.shards ? "draining" : "drained", "info"];
   return disk.lagging ? ["catching up", "warn"] : ["up", "good"];
 }
 
@@ -92,8 +92,9 @@ function Disk({ disk }) {
       </div>
       ${disk.capacity_bytes > 0 && html`<${Meter} label="${used} used" parts=${[[share, share > NEARLY_FULL ? "full" : "volumes"]]} />`}
       <div class="split"><span>${used}</span><span>leads ${count(disk.leaders)} of ${count(disk.copysets)}</span></div>
+      ${disk.shards > 0 && html`<small>${count(disk.shards)} shards of coded data</small>`}
       ${disk.wear_percent !== null && html`<small>${disk.wear_percent} % of its endurance is used</small>`}
-      ${disk.drain && disk.copysets > 0 && html`<small>${left(disk.drain)}</small>`}
+      ${disk.drain && disk.copysets + disk.shards > 0 && html`<small>${left(disk.drain)}</small>`}
       ${disk.maintenance_left_ms > 0 && html`<small>${duration(disk.maintenance_left_ms / 1000)} of maintenance left</small>`}
       <${Buttons} what=${disk.id} name="disk ${disk.id}" disks=${[disk]} />
     </div>`;

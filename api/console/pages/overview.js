@@ -47,13 +47,13 @@ function Pool({ pool }) {
   const snapshots = Math.max(0, Math.min(pool.snapshot_bytes, pool.used_bytes - pool.trash_bytes));
   const volumes = Math.max(0, pool.used_bytes - pool.trash_bytes - snapshots);
   const parts = [[volumes, "volumes"], [snapshots, "snapshots"], [pool.trash_bytes, "trash"]];
-  const others = [[pool.garbage_bytes, "garbage"], [pool.transfer_bytes, "transfers"]].filter(([part]) => part > 0);
+  const others = [[pool.garbage_bytes, "garbage"], [pool.transfer_bytes, "transfers"], [pool.coded_bytes, "coded"], [pool.saved_bytes, "saved by coding"]].filter(([part]) => part > 0);
   const used = `${bytes(pool.used_bytes)}${pool.usable_bytes ? ` of ${bytes(pool.usable_bytes)}` : ", capacity not known"}`;
 
   return html`
     <div class="pool">
       <div class="split">
-        <span><strong>${pool.name}</strong> <span class="muted">${plural(pool.replicas, "replica")} on ${pool.class} disks</span></span>
+        <span><strong>${pool.name}</strong> <span class="muted">${plural(pool.replicas, "replica")} on ${pool.class} disks${pool.code === "off" ? "" : `, cold data coded ${pool.code}`}</span></span>
         <span>${used}</span>
       </div>
       ${pool.usable_bytes > 0 && html`<${Meter} label="${used} used" parts=${parts.map(([part, kind]) => [share(part), kind])} />`}

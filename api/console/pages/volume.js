@@ -30,6 +30,7 @@ function Details({ volume }) {
     ["Health", html`<${VolumeHealth} volume=${volume} /><${MoveMarks} volume=${volume} />`],
     ["Size", `${bytes(volume.size_bytes)}, ${bytes(volume.bytes_stored)} stored`],
     ["Pool", volume.pool],
+    (volume.coded_bytes > 0 || volume.stays_replicated) && ["Coded", `${bytes(volume.coded_bytes)}${volume.stays_replicated ? ", stays replicated" : ""}`],
     ["Open on", html`<${Holder} session=${volume.session} />`],
     !isFileSystem(volume) && ["Limits", limits.join(", ") || none],
     ["Protected", volume.protected ? "yes" : "no"],

@@ -16,6 +16,7 @@ pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list_pools))
         .routes(routes!(create_pool, delete_pool))
+        .routes(routes!(set_pool_code))
         .routes(routes!(list_quotas))
         .routes(routes!(set_quota, delete_quota))
 }
@@ -52,6 +53,30 @@ async fn create_pool(
     }
     let class = DiskClass::of_disk(&pool.class).map_err(invalid)?;
     Ok(Json(mds.create_pool(&name, &class, pool.replicas).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PoolCode {
+    /// `4+2` or `off`.
+    #[schema(example = "4+2")]
+    code: String,
+    /// Data is coded that has not changed for so long. At first an hour.
+    code_after_seconds: Option<u64>,
+    /// Also with fewer than six hosts or zones.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Turn erasure coding on or off
+#[utoipa::path(put, path = "/pools/{pool}/code", request_body = PoolCode,
+    responses((status = 200, description = "OK", body = Pool)))]
+async fn set_pool_code(
+    Extension(mds): Mds,
+    Target(name): Target<PoolName>,
+    Json(asked): Json<PoolCode>,
+) -> Reply<Pool> {
+    Ok(Json(mds.set_pool_code(&name, &asked.code, asked.code_after_seconds, asked.force).await?))
 }
 
 /// Remove a pool that holds no volume

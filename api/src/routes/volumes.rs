@@ -174,6 +174,8 @@ struct VolumeChange {
     labels: BTreeMap<String, Option<String>>,
     /// A protected volume can be neither deleted nor rolled back.
     protected: Option<bool>,
+    /// The volume is not erasure coded, whatever its pool says. Needs an admin's token.
+    stays_replicated: Option<bool>,
 }
 
 /// All QoS limits. What is missing is not limited.
@@ -233,6 +235,9 @@ async fn change_volume(
     }
     if let Some(protected) = change.protected {
         mds.protect(&name, protected).await?;
+    }
+    if let Some(stays_replicated) = change.stays_replicated {
+        mds.keep_replicated(&name, stays_replicated).await?;
     }
     Ok(Json(mds.get(&name).await?))
 }

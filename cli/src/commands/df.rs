@@ -15,7 +15,8 @@ pub(crate) async fn run(caller: &Caller) -> anyhow::Result<()> {
 }
 
 fn describe(pools: &[Pool]) -> String {
-    let titles = [
+    let has_coding = pools.iter().any(|it| it.coded_bytes > 0 || it.code_after_seconds.is_some());
+    let mut titles = vec![
         "pool",
         "class",
         "replicas",
@@ -31,6 +32,10 @@ fn describe(pools: &[Pool]) -> String {
         "spare",
         "full in",
     ];
+    if has_coding {
+        titles.extend(["coded", "saved"]);
+    }
+
     let row = |pool: &Pool| {
         let bytes = [
             pool.raw_bytes,
@@ -47,7 +52,8 @@ fn describe(pools: &[Pool]) -> String {
         let first = [pool.name.clone(), pool.class.clone(), pool.replicas.to_string()];
         let bytes = bytes.map(|bytes| ByteSize(bytes).to_string());
         let full_in = pool.full_in_seconds.map_or_else(|| "-".to_owned(), rough_duration);
-        first.into_iter().chain(bytes).chain([full_in]).collect()
+        let coding = [pool.coded_bytes, pool.saved_bytes].map(|bytes| ByteSize(bytes).to_string());
+        first.into_iter().chain(bytes).chain([full_in]).chain(coding).take(titles.len()).collect()
     };
 
     let numbers = Vec::from_iter(2..titles.len());

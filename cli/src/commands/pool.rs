@@ -8,7 +8,8 @@ use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_admin::states::CopysetState;
-use spline_types::{DiskClass, PoolName};
+use spline_types::coding::{CODE, SHARDS};
+use spline_types::{DiskClass, PoolName, duration};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,11 +36,12 @@ pub(crate) enum PoolCommand {
     /// List the pools; spline df shows their space
     #[command(after_help = "Example:\n  spline pool ls")]
     Ls,
-    /// Change the replicas of a pool or whether it encrypts, or the class of the pool default
+    /// Change the replicas of a pool, whether it codes or encrypts, or the class of the pool default
     #[command(
         group = clap::ArgGroup::new("change").required(true),
         after_help = "Examples:\n  \
                       spline pool set archive --replicas 3\n  \
+                      spline pool set default --code 4+2\n  \
                       spline pool set default --class ssd"
     )]
     Set {
@@ -60,6 +62,15 @@ pub(crate) enum PoolCommand {
         /// as they are
         #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         encrypt: Option<bool>,
+        /// Store cold data with erasure coding, in half the space of three replicas
+        #[arg(long, group = "change", value_parser = [CODE, "off"])]
+        code: Option<String>,
+        /// With --code 4+2: code data that has not changed for this long (default: 1h)
+        #[arg(long, requires = "code", value_name = "DURATION", value_parser = crate::flags::value::seconds)]
+        code_after: Option<u32>,
+        /// With --code 4+2: also with fewer than six hosts or zones
+        #[arg(long, requires = "code")]
+        force: bool,
         /// Also lower the number of replicas, which deletes copies of the pool's data
         #[arg(long, short)]
         yes: bool,
@@ -101,6 +112,10 @@ pub(crate) async fn run(command: PoolCommand, caller: &Caller) -> anyhow::Result
             let pool = set_replicas(&client, &name, replicas, yes).await?;
             warn_of_two(Some(replicas), output);
             pool
+        }
+        PoolCommand::Set { name, code: Some(code), code_after, force, .. } => {
+            let pool = client.set_pool_code(&name, &code, code_after.map(u64::from), force).await?;
+            return output.print(&pool, coding);
         }
         PoolCommand::Set { name, encrypt: Some(encrypt), .. } => {
             client.require_encryption(&name, encrypt).await?;
@@ -151,16 +166,39 @@ async fn set_replicas(
     }
 }
 
+/// What a change of the code means.
+fn coding(pool: &Pool) -> String {
+    let Some(after) = pool.code_after_seconds.map(Duration::from_secs) else {
+        return "coded data is replicated again, see spline df; snapshots keep theirs until they are \
+                deleted"
+            .to_owned();
+    };
+    format!(
+        "data that is unchanged for {} will be coded; it survives the loss of any 2 {}",
+        duration::format(after),
+        if pool.hosts as usize >= SHARDS { "hosts" } else { "disks" }
+    )
+}
+
 fn list(pools: &[Pool]) -> String {
     let row = |pool: &Pool| {
         let counts = [pool.replicas, pool.hosts, pool.chunkservers, pool.copysets, pool.volumes];
         [pool.name.clone(), pool.class.clone()]
             .into_iter()
             .chain(counts.map(|it| it.to_string()))
-            .chain([if pool.encrypt { "yes" } else { "no" }.into()])
+            .chain([if pool.encrypt { "yes" } else { "no" }.into(), pool.code.clone()])
             .collect()
     };
-    let titles =
-        ["pool", "class", "replicas", "hosts", "chunkservers", "copysets", "volumes", "encrypts"];
+    let titles = [
+        "pool",
+        "class",
+        "replicas",
+        "hosts",
+        "chunkservers",
+        "copysets",
+        "volumes",
+        "encrypts",
+        "code",
+    ];
     table(&titles, &[2, 3, 4, 5, 6], pools.iter().map(row))
 }

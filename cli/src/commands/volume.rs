@@ -100,6 +100,12 @@ pub(crate) async fn run(command: VolumeCommand, caller: &Caller) -> anyhow::Resu
         VolumeCommand::Set { name, settings } if matches!(settings[..], [Setting::Plain]) => {
             declare_plain(&client, &name, output).await
         }
+        VolumeCommand::Set { name, settings }
+            if let [Setting::StaysReplicated(stays)] = settings[..] =>
+        {
+            let volume = client.keep_replicated(&name, stays).await?;
+            output.print(&volume, |volume| format!("{name}  coded: {}", coded(volume)))
+        }
         VolumeCommand::Set { name, settings } => {
             set(&client, &name, &settings, &changes, output).await
         }
@@ -169,6 +175,8 @@ async fn set(
 ) -> anyhow::Result<()> {
     let alone = || WrongUsage("name encrypted=false alone".into());
     anyhow::ensure!(!settings.iter().any(|setting| matches!(setting, Setting::Plain)), alone());
+    let has_code = settings.iter().any(|setting| matches!(setting, Setting::StaysReplicated(_)));
+    anyhow::ensure!(!has_code, WrongUsage("name code alone".into()));
     let protected = match Vec::from_iter(settings.iter().filter_map(Setting::protected))[..] {
         [] => None,
         [protected] => Some(protected),
@@ -188,6 +196,11 @@ async fn set(
 
     let protection = protected.map(|is| format!("  protected: {is}")).unwrap_or_default();
     output.print(&volume, |volume| format!("{name}  limits: {}{protection}", volume.limits))
+}
+
+fn coded(volume: &Volume) -> String {
+    let off = if volume.stays_replicated { " (code=off)" } else { "" };
+    format!("{}{off}", ByteSize(volume.coded_bytes))
 }
 
 fn info(volume: &Volume, now_ms: u64) -> String {
@@ -210,6 +223,10 @@ fn info(volume: &Volume, now_ms: u64) -> String {
         ("snapshots", volume.snapshots.to_string()),
         ("last backup", list::last_backup(volume, now_ms)),
     ];
+
+    if volume.coded_bytes > 0 || volume.stays_replicated {
+        rows.push(("coded", coded(volume)));
+    }
 
     let moves = [
         ("moved to", &volume.moved_to),
@@ -324,6 +341,9 @@ pub(crate) enum VolumeCommand {
                             Protection:\n  \
                             protected=true   refuse to delete the volume or to roll it back, until \
                             protected=false\n\n\
+                            Erasure coding:\n  \
+                            code=off         keep it replicated although its pool codes, until \
+                            code=pool\n\n\
                             Examples:\n  \
                             spline volume set disk0 iops=500 bandwidth=100M burst=10s\n  \
                             spline volume set disk0 iops=none                            remove a \
@@ -401,6 +421,7 @@ pub(crate) struct ResizeFlags {
 pub(crate) enum Setting {
     Limit(LimitChange),
     Protected(bool),
+    StaysReplicated(bool),
     /// For a volume of which restored metadata does not know that.
     Plain,
 }
@@ -410,6 +431,9 @@ impl Setting {
         match text.split_once('=').unwrap_or((text, "")) {
             ("protected", value) => (value.parse().map(Self::Protected))
                 .map_err(|_| "write protected=true or protected=false".into()),
+            ("code", "off") => Ok(Self::StaysReplicated(true)),
+            ("code", "pool") => Ok(Self::StaysReplicated(false)),
+            ("code", _) => Err("write code=off, or code=pool to follow the pool".into()),
             ("encrypted", "false") => Ok(Self::Plain),
             ("encrypted", _) => Err("encrypt it with spline volume move NAME --encrypt".into()),
             ("pool", _) => Err("change its pool with spline volume move NAME --pool POOL".into()),

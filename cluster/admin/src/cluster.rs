@@ -132,6 +132,8 @@ plain_message! {
     pub full: bool,
     /// Replicas it holds.
     pub copysets: u32,
+    /// Shards it holds.
+    pub shards: u32,
     /// Copysets it leads.
     pub leaders: u32,
     /// Its version.
@@ -170,6 +172,8 @@ plain_message! {
     pub pool: String = text_or(message.pool, PoolName::DEFAULT),
     /// Chunkservers that hold a replica.
     pub members: Vec<u32>,
+    /// Chunkservers that hold a shard: six, or none.
+    pub shards: Vec<u32>,
     /// The leader; `None` if it is unknown.
     pub leader: Option<u32> = (message.leader != 0).then_some(message.leader),
     /// Its raft term.

@@ -71,10 +71,19 @@ plain_message! {
     pub maintenance_left_ms: u64,
     /// Number of its replicas.
     pub replicas: u32,
-    /// Their bytes.
+    /// Number of its shards.
+    pub shards: u32,
+    /// The bytes of both.
     pub bytes: u64,
     /// Copysets that it leads.
     pub leads: u32,
+}
+
+impl Disk {
+    /// Whether it holds neither a replica nor a shard.
+    pub const fn is_empty(&self) -> bool {
+        self.replicas == 0 && self.shards == 0
+    }
 }
 
 plain_message! {

@@ -6,6 +6,7 @@ use crate::error::Result;
 use crate::message_macro::{plain_list, plain_message};
 use serde::Serialize;
 use spline_rpc::mds as pb;
+use spline_types::coding::CODE;
 use spline_types::{DiskClass, PoolName};
 use utoipa::ToSchema;
 
@@ -59,6 +60,14 @@ plain_message! {
     pub spare_bytes: u64,
     /// When it will be full at the rate of the last day, if it grows.
     pub full_in_seconds: Option<u64>,
+    /// Its erasure code: `4+2` or `off`.
+    pub code: String = if message.code_after_seconds.is_some() { CODE } else { "off" }.to_owned(),
+    /// Data is coded that has not changed for so long.
+    pub code_after_seconds: Option<u64>,
+    /// The part of `used_bytes` that is coded.
+    pub coded_bytes: u64,
+    /// The raw bytes that coding saves. `usable_bytes` grows with them.
+    pub saved_bytes: u64,
 }
 
 plain_message!(Quota {
@@ -99,6 +108,20 @@ impl MdsClient {
     ) -> Result<Pool> {
         let request = pool_request(name, class, replicas);
         self.ensure(pb::pools::Set, request).await.map(Pool::from)
+    }
+
+    /// Sets the erasure code of a pool to `4+2` or `off`. Fewer than six hosts or zones need
+    /// `force`.
+    pub async fn set_pool_code(
+        &self,
+        name: &PoolName,
+        code: &str,
+        after_seconds: Option<u64>,
+        force: bool,
+    ) -> Result<Pool> {
+        let (name, code) = (name.to_string(), code.to_owned());
+        let request = pb::SetPoolCodeRequest { name, code, after_seconds, force };
+        self.ensure(pb::pools::SetCode, request).await.map(Pool::from)
     }
 
     /// Renames a pool.

@@ -27,10 +27,14 @@ plain_message!(LostRange { offset: u64, length: u64 });
 pub struct Salvage {
     /// False for a plan, and if there was nothing to do.
     pub done: bool,
-    /// Copysets without a quorum.
+    /// Copysets without a quorum, or with too few shards.
     pub copysets: u32,
     /// Those of them without any replica.
     pub empty_copysets: u32,
+    /// Those with fewer than four shards.
+    pub copysets_without_shards: u32,
+    /// Those that have a quorum.
+    pub copysets_with_quorum: u32,
     /// The volumes with data there.
     pub volumes: Vec<VolumeVerdict>,
 }
@@ -58,6 +62,8 @@ impl MdsClient {
             done: confirmed && reply.copysets > 0,
             copysets: reply.copysets,
             empty_copysets: reply.empty_copysets,
+            copysets_without_shards: reply.copysets_without_shards,
+            copysets_with_quorum: reply.copysets_with_quorum,
             volumes: plain_list(reply.volumes),
         })
     }

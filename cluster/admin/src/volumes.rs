@@ -64,6 +64,10 @@ plain_message! {
     pub labels: Labels = message.labels.into_iter().collect(),
     /// It can be neither deleted nor rolled back.
     pub protected: bool,
+    /// The part of `bytes_stored` that is erasure coded.
+    pub coded_bytes: u64,
+    /// It is not coded, whatever its pool says.
+    pub stays_replicated: bool,
     /// The wrapping key of an encrypted volume; empty if it is plain.
     pub key: String,
     /// Where it has moved; its own content is stale then. Otherwise empty.
@@ -340,6 +344,16 @@ impl MdsClient {
     pub async fn protect(&self, name: &VolumeName, protected: bool) -> Result<Volume> {
         let request = pb::ProtectVolumeRequest { name: name.to_string(), protected };
         self.ensure(pb::volumes::Protect, request).await.map(Volume::from)
+    }
+
+    /// Keeps a volume replicated although its pool codes, or ends that.
+    pub async fn keep_replicated(
+        &self,
+        name: &VolumeName,
+        stays_replicated: bool,
+    ) -> Result<Volume> {
+        let request = pb::SetVolumeCodeRequest { name: name.to_string(), stays_replicated };
+        self.ensure(pb::volumes::SetCode, request).await.map(Volume::from)
     }
 
     /// Refuses settings of which one would be refused, so that a caller can set all or none. An

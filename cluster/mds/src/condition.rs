@@ -108,7 +108,13 @@ impl Condition {
     /// What happens to writes, for people.
     pub(crate) fn writes_text(&self) -> &'static str {
         let has = |kinds: &[Kind]| self.warnings.iter().any(|it| kinds.contains(&it.kind));
-        let of_volumes = [Kind::NoCopysets, Kind::Unavailable, Kind::GuestWaits, Kind::Full];
+        let of_volumes = [
+            Kind::NoCopysets,
+            Kind::Unavailable,
+            Kind::ShardsUnavailable,
+            Kind::GuestWaits,
+            Kind::Full,
+        ];
         let for_space = [Kind::Full, Kind::TenantFull, Kind::FileSystemFull];
         match self.writes {
             Writes::GoOn => "guests' writes go on",

@@ -4,6 +4,7 @@
 //! that depend on time, load or chance are made before the command is logged, and are part of it,
 //! so that `apply` is deterministic (`replicas_identical`). Must never know: how the state changes.
 
+pub mod coding;
 pub mod keys;
 pub mod mirrors;
 pub mod moves;
@@ -106,6 +107,8 @@ pub enum Command {
     Mirrors(mirrors::MirrorCommand),
     /// Changes mutes, webhooks, the login provider or group schedules. Not before level 7.
     Operations(operations::OperationsCommand),
+    /// Changes what is coded, or shards. Not before level 7.
+    Coding(coding::CodingCommand),
     /// Writes an entry of the audit log, unless the change that comes with it is refused. Not
     /// before version 6. Returns what that does.
     Audit(Box<crate::record::audit::Entry>, Option<Box<Command>>),
@@ -393,6 +396,7 @@ impl Command {
             Self::Tier(..) => "tier",
             Self::Tokens(_) => "tokens",
             Self::Operations(_) => "operations",
+            Self::Coding(_) => "coding",
             Self::Keys(_) => "keys",
             Self::Nvme(..) => "nvme",
             Self::Salvage(_) => "salvage",

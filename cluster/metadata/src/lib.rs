@@ -11,6 +11,7 @@
 
 pub mod access;
 pub mod audit;
+mod coding;
 pub mod command;
 mod copysets;
 mod file_systems;
@@ -74,6 +75,8 @@ pub struct MetaState {
     mirrors: mirrors::MirrorTable,
     /// Those of `volumes` that are file systems.
     file_systems: BTreeSet<VolumeId>,
+    /// Those that stay replicated.
+    excluded_from_coding: BTreeSet<VolumeId>,
     segments: BTreeMap<VolumeId, BTreeMap<SegmentIndex, Segment>>,
     deletions: BTreeMap<VolumeId, Deletion>,
     /// The deletions by copyset.
@@ -117,6 +120,7 @@ impl MetaState {
             Command::Tier(volume, command) => self.change_tier(*volume, command),
             Command::Tokens(command) => self.change_tokens(command),
             Command::Operations(command) => self.change_operations(command),
+            Command::Coding(command) => self.change_coding(command),
             Command::Tenants(command) => self.change_tenants(command),
             Command::Mirrors(command) => self.change_mirrors(command).map(|()| Answer::Done),
             Command::Keys(command) => self.change_keys(command),

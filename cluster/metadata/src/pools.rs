@@ -75,8 +75,8 @@ impl PoolTable {
 
     /// Whether there is anything to store.
     pub(super) fn exists(&self) -> bool {
-        let Pool { class, purged, encrypts, .. } = &self.default;
-        self.last > 0 || class.is_some() || purged.is_some() || *encrypts
+        let Pool { class, purged, encrypts, coding, .. } = &self.default;
+        self.last > 0 || class.is_some() || purged.is_some() || *encrypts || coding.is_some()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Pool> {
@@ -164,6 +164,9 @@ impl MetaState {
             }
             PoolCommand::Set { pool, name, class, replicas } => {
                 self.pools.ensure_free(Some(pool), &name, class.as_ref())?;
+                replicas
+                    .iter()
+                    .try_for_each(|count| self.ensure_replicas_fit_coding(pool, *count))?;
                 let pool = self.pools.get_mut(pool)?;
                 (pool.name, pool.class, pool.replicas) = (name, class, replicas);
             }

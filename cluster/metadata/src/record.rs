@@ -4,6 +4,7 @@
 //! format of the tables, see `mds::storage::tables::FORMATS`.
 
 pub mod audit;
+pub mod coding;
 pub mod file_systems;
 pub mod keys;
 pub mod members;
@@ -314,6 +315,9 @@ pub struct Copyset {
     /// When it last got a voter, which may have lagged then. Not before format 9.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub promoted_at: salvage::Stamp,
+    /// Its shards. Not before level 7.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub shards: coding::Shards,
     /// Number of chunks, including deleted ones that are not removed yet. Not stored, but counted
     /// when the state is loaded.
     #[serde(skip)]

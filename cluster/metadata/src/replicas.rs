@@ -12,20 +12,34 @@ use crate::command::replicas::Decision;
 use crate::command::{Answer, Outcome};
 use crate::record::{Change, Reason};
 use crate::refusal::Refusal;
+use spline_types::coding::ShardId;
 use spline_types::{ChunkserverId, CopysetId, PoolId, ReplicaId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// Which chunkserver holds which copysets. Not stored.
+/// Which chunkserver holds replicas and shards of which copysets. Not stored.
 #[derive(Clone, Debug, Default, Eq)]
 pub(super) struct PlacementIndex {
-    held: BTreeMap<ChunkserverId, BTreeSet<CopysetId>>,
+    replicas: BTreeSet<(ChunkserverId, CopysetId)>,
+    shards: BTreeSet<(ChunkserverId, CopysetId)>,
     pub(super) version: u64,
 }
 
 /// The version belongs to a process, not to the metadata.
 impl PartialEq for PlacementIndex {
     fn eq(&self, other: &Self) -> bool {
-        self.held == other.held
+        self.replicas == other.replicas && self.shards == other.shards
+    }
+}
+
+impl PlacementIndex {
+    fn add(&mut self, id: CopysetId, row: &Copyset) {
+        self.replicas.extend(row.holders().map(|replica| (replica.chunkserver(), id)));
+        self.shards.extend(row.shards.all().map(|shard| (shard.chunkserver, id)));
+    }
+
+    fn remove(&mut self, id: CopysetId, row: &Copyset) {
+        row.holders().for_each(|replica| _ = self.replicas.remove(&(replica.chunkserver(), id)));
+        row.shards.all().for_each(|shard| _ = self.shards.remove(&(shard.chunkserver, id)));
     }
 }
 
@@ -35,8 +49,21 @@ impl MetaState {
         &self,
         server: ChunkserverId,
     ) -> impl Iterator<Item = (CopysetId, &Copyset)> {
-        let held = self.placement.held.get(&server).into_iter().flatten();
-        held.filter_map(|id| Some((*id, self.copysets.get(id)?)))
+        self.indexed(&self.placement.replicas, server)
+    }
+
+    /// The copysets of which a chunkserver has a shard, or gets one.
+    pub fn shards_of(&self, server: ChunkserverId) -> impl Iterator<Item = (CopysetId, &Copyset)> {
+        self.indexed(&self.placement.shards, server)
+    }
+
+    fn indexed<'a>(
+        &'a self,
+        index: &'a BTreeSet<(ChunkserverId, CopysetId)>,
+        server: ChunkserverId,
+    ) -> impl Iterator<Item = (CopysetId, &'a Copyset)> {
+        let held = index.range((server, CopysetId::new(0))..=(server, CopysetId::new(u32::MAX)));
+        held.filter_map(|(_, id)| Some((*id, self.copysets.get(id)?)))
     }
 
     /// Grows when members, changes or addresses do. It begins anew when the state is loaded, so
@@ -52,35 +79,15 @@ impl MetaState {
 
     /// Computes the index from the rows.
     pub(super) fn index_placement(&mut self) {
-        self.placement.held.clear();
-        self.placement.version += 1;
-        for (id, copyset) in &self.copysets {
-            for holder in copyset.holders() {
-                self.placement.held.entry(holder.chunkserver()).or_default().insert(*id);
-            }
-        }
+        self.placement =
+            PlacementIndex { version: self.placement.version + 1, ..Default::default() };
+        self.copysets.iter().for_each(|(id, row)| self.placement.add(*id, row));
     }
 
     /// Stores the row of a copyset, and keeps the index.
     pub(super) fn put_copyset(&mut self, id: CopysetId, row: Copyset) {
-        let held = &mut self.placement.held;
-        for server in self
-            .copysets
-            .get(&id)
-            .into_iter()
-            .flat_map(Copyset::holders)
-            .map(ReplicaId::chunkserver)
-        {
-            if held
-                .get_mut(&server)
-                .is_some_and(|copysets| copysets.remove(&id) && copysets.is_empty())
-            {
-                held.remove(&server);
-            }
-        }
-        for holder in row.holders() {
-            held.entry(holder.chunkserver()).or_default().insert(id);
-        }
+        self.copysets.get(&id).into_iter().for_each(|old| self.placement.remove(id, old));
+        self.placement.add(id, &row);
         self.copysets.insert(id, row);
         self.placement.version += 1;
         self.changed.insert(Key::Copyset(id));
@@ -211,19 +218,35 @@ impl MetaState {
                 }
             }
         }
+
+        let is_gone = |it: ShardId| self.chunkserver(it.chunkserver).is_none_or(|it| it.gone);
+        for (id, row) in servers.iter().flat_map(|server| self.shards_of(*server)) {
+            let tables = [row.shards.table, row.shards.next_table()];
+            if !tables.iter().all(|it| it.can_spare(|it| is_away(&it.chunkserver), is_gone)) {
+                let away = row.shards.all().map(|it| it.chunkserver).filter(is_away);
+                return Err(Refusal::precondition(format!(
+                    "a copyset would have fewer than four shards: maintain one zone at a time, \
+                     and end the last maintenance with spline cluster keep: copyset={id} away={}",
+                    Vec::from_iter(away.map(|id| id.to_string())).join(",")
+                )));
+            }
+        }
         Ok(())
     }
 
     fn forget_chunkservers(&mut self, servers: &[ChunkserverId]) -> Result<(), Refusal> {
-        if let Some((id, held)) =
-            servers.iter().find_map(|id| self.placement.held.get_key_value(id))
-        {
-            return Err(Refusal::precondition(format!(
-                "chunkserver {id} still holds replicas: move them with spline cluster drain {id}, \
-                 or, if its disk is lost, run spline cluster rm {id} --lost: replicas={}",
-                held.len()
-            )));
+        for &id in servers {
+            let (replicas, shards) = (self.copysets_of(id).count(), self.shards_of(id).count());
+            if replicas + shards > 0 {
+                let what = if replicas > 0 { "replicas" } else { "shards" };
+                return Err(Refusal::precondition(format!(
+                    "chunkserver {id} still holds {what}: move them with spline cluster drain \
+                     {id}, or, if its disk is lost, run spline cluster rm {id} --lost: {what}={}",
+                    if replicas > 0 { replicas } else { shards }
+                )));
+            }
         }
+
         self.mark(servers, |server| {
             (server.forgotten, server.gone, server.address) = (true, true, None)
         })?;

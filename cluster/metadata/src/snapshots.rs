@@ -146,6 +146,8 @@ impl MetaState {
             self.count_promise(&volume, true);
             self.moves.add(&volume);
             self.file_systems.extend(volume.is_file_system().then_some(volume.id));
+            self.excluded_from_coding
+                .extend(volume.attributes.stays_replicated.then_some(volume.id));
             self.names.insert(volume.name.clone(), volume.id);
             self.volumes.insert(volume.id, volume);
         }
@@ -160,6 +162,7 @@ impl MetaState {
             self.count_promise(&volume, false);
             self.moves.remove(&volume);
             self.file_systems.remove(&id);
+            self.excluded_from_coding.remove(&id);
             self.names.remove(&volume.name);
         }
         self.snapshots.index(&volume, false);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A newcomer that has been down for this long is given up. That is enough for a restart, and its
 /// copyset lacks a replica meanwhile.
-const NEWCOMER_DOWN_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const NEWCOMER_DOWN_LIMIT: Duration = Duration::from_secs(60);
 /// A change without progress for this long is given up. Even the slowest allowed copy sends a piece
 /// every few seconds.
 const STALL_LIMIT: Duration = Duration::from_secs(300);

@@ -3,10 +3,12 @@
 use super::projected_load::REPLICA_BYTES;
 use crate::copyset_members::Site;
 use crate::salvage_plan::TERM_STEP;
-use crate::topology::{ServerState, Topology};
+use crate::topology::{ServerState, ShardState, Topology};
 use spline_metadata::MetaState;
+use spline_metadata::record::coding::Shards;
 use spline_metadata::record::{Chunkserver, Copyset, Reason};
 use spline_metadata::refusal::Refusal;
+use spline_types::coding::ShardId;
 use spline_types::ordered::set_of;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
@@ -104,6 +106,60 @@ pub struct CopysetView {
     pub is_new: bool,
     /// The change in progress.
     pub change: Option<Moving>,
+    /// Its shards.
+    pub shards: ShardsView,
+}
+
+/// The shards of a copyset at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct ShardsView {
+    /// What the metadata has.
+    pub row: Shards,
+    /// The state of each shard of the table, and of each new one.
+    pub states: BTreeMap<ShardId, ShardState>,
+    /// Bytes that a shard takes.
+    pub bytes: u64,
+    /// See [`Topology::may_have_stripes`].
+    pub may_have_stripes: bool,
+    /// The highest number that a chunkserver has reported for a shard of the copyset.
+    pub highest_held: u32,
+}
+
+impl ShardsView {
+    /// Whether a shard answers reads.
+    pub(crate) fn serves(&self, shard: ShardId) -> bool {
+        self.states.get(&shard).is_some_and(|state| state.serves())
+    }
+
+    /// Whether a shard's data does not come back.
+    pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
+        self.states.get(&shard) == Some(&ShardState::Lost)
+    }
+
+    /// The new shards to which fragments are being copied.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = ShardId> {
+        self.row.change.iter().flat_map(|change| change.new_shards()).filter(|_| self.bytes > 0)
+    }
+
+    fn of(
+        state: &MetaState,
+        id: CopysetId,
+        row: &Copyset,
+        topology: &Topology,
+        now: Instant,
+    ) -> Self {
+        Self {
+            states: row
+                .shards
+                .all()
+                .map(|it| (it, topology.shard_state(state, id, it, now)))
+                .collect(),
+            bytes: topology.shard_bytes_of(id),
+            may_have_stripes: topology.may_have_stripes(id, row, now),
+            highest_held: 0,
+            row: row.shards.clone(),
+        }
+    }
 }
 
 /// A change. A replica may be replaced on its own chunkserver, if it was lost there or has no room
@@ -230,7 +286,13 @@ impl CopysetView {
         self.bytes.saturating_add(REPLICA_BYTES)
     }
 
-    fn of(id: CopysetId, copyset: &Copyset, topology: &Topology, now: Instant) -> Self {
+    fn of(
+        state: &MetaState,
+        id: CopysetId,
+        copyset: &Copyset,
+        topology: &Topology,
+        now: Instant,
+    ) -> Self {
         let members = copyset.servers();
         let those = |is_so: &dyn Fn(ChunkserverId) -> bool| -> Vec<_> {
             members.iter().copied().filter(|member| is_so(*member)).collect()
@@ -239,6 +301,7 @@ impl CopysetView {
             id,
             pool: copyset.pool,
             bytes: topology.bytes_of(id),
+            shards: ShardsView::of(state, id, copyset, topology, now),
             out_of_reach: those(&|member| topology.is_out_of_reach(id, &members, member, now)),
             suspected: those(&|member| topology.is_suspected(&members, member, now)),
             missing: (copyset.replicas.iter())
@@ -279,7 +342,7 @@ impl View {
     pub fn of(state: &MetaState, topology: &Topology, now: Instant, now_ms: u64) -> Self {
         let are_heard =
             state.chunkservers().all(|server| server.gone || has_reported(topology, server.id));
-        Self {
+        let mut view = Self {
             servers: state
                 .chunkservers()
                 .zip(state.hosts_by_chunkserver().into_values())
@@ -290,16 +353,25 @@ impl View {
                 .collect(),
             copysets: state
                 .copysets()
-                .map(|(id, copyset)| CopysetView::of(id, copyset, topology, now))
+                .map(|(id, copyset)| CopysetView::of(state, id, copyset, topology, now))
                 .collect(),
             is_managed: state.format_level() >= Level::MANAGED,
             is_complete: are_heard || !topology.is_starting(now),
             ..Self::default()
+        };
+
+        let running = state.chunkservers().filter(|server| topology.is_up(server.id, now));
+        for held in running.flat_map(|server| topology.held_shards(server.id)) {
+            if let Ok(at) = view.copysets.binary_search_by_key(&held.copyset, |it| it.id) {
+                let highest = &mut view.copysets[at].shards.highest_held;
+                *highest = held.number.max(*highest);
+            }
         }
+        view
     }
 
     /// One pool as if it were the whole cluster. A chunkserver outside of it that still holds some
-    /// of its replicas counts as draining.
+    /// of its replicas or shards counts as draining.
     pub fn of_pool(&self, pool: PoolId) -> Cow<'_, Self> {
         let is_own = |server: &ServerView| server.pool == Some(pool);
         if self.servers.values().all(is_own) && self.copysets.iter().all(|it| it.pool == pool) {
@@ -308,7 +380,8 @@ impl View {
 
         let copysets = Vec::from_iter(self.copysets.iter().filter(|it| it.pool == pool).cloned());
         let holders = set_of(copysets.iter().flat_map(|copyset| {
-            copyset.members.iter().chain(copyset.change.iter().flat_map(|change| &change.add))
+            let shards = copyset.shards.states.keys().map(|shard| &shard.chunkserver);
+            copyset.members.iter().chain(copyset.change.iter().flat_map(|it| &it.add)).chain(shards)
         }));
         let servers = (self.servers.iter())
             .filter(|(id, server)| is_own(server) || holders.contains(id))

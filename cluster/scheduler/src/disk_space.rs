@@ -46,10 +46,11 @@ impl Holders {
         let mut holders = Self { transfers: transfer_bytes(topology, id), ..Self::default() };
         let mut volumes = BTreeMap::<VolumeId, u64>::new();
 
-        for copyset in memberships(state, id) {
+        for holding in Holding::all_on(state, id) {
+            let copyset = holding.copyset;
             let deletions = set_of(state.deletions_in(copyset));
-            let mut staying = topology.bytes_of(copyset);
-            for (volume, bytes) in topology.volumes_in(copyset).iter().copied() {
+            let mut staying = holding.bytes(topology);
+            for (volume, bytes) in holding.volumes(topology) {
                 if state.in_trash(volume).is_some() {
                     holders.trash = holders.trash.saturating_add(bytes);
                 } else if !deletions.contains(&volume) {
@@ -59,7 +60,9 @@ impl Holders {
                 }
                 staying = staying.saturating_sub(bytes);
             }
-            let snapshots = topology.snapshot_bytes_of(copyset).min(staying);
+            // What only snapshots hold is seldom coded.
+            let snapshots = if holding.is_shard { 0 } else { topology.snapshot_bytes_of(copyset) };
+            let snapshots = snapshots.min(staying);
             holders.snapshots = holders.snapshots.saturating_add(snapshots);
             holders.data = holders.data.saturating_add(staying - snapshots);
         }
@@ -96,9 +99,9 @@ pub fn largest(
     named.take(LARGEST_MAX).collect()
 }
 
-/// What the members on a disk take once they have caught up.
+/// What the members and shards on a disk take once they have caught up.
 pub fn replica_bytes(state: &MetaState, topology: &Topology, id: ChunkserverId) -> u64 {
-    memberships(state, id).map(|copyset| topology.bytes_of(copyset)).fold(0, u64::saturating_add)
+    Holding::all_on(state, id).map(|it| it.bytes(topology)).fold(0, u64::saturating_add)
 }
 
 /// What unfinished transfers have brought to a disk.
@@ -106,8 +109,45 @@ pub fn transfer_bytes(topology: &Topology, id: ChunkserverId) -> u64 {
     topology.held(id).map(|(_, held)| held.transfer.held).fold(0, u64::saturating_add)
 }
 
-fn memberships(state: &MetaState, id: ChunkserverId) -> impl Iterator<Item = CopysetId> {
-    let all = state.copysets_of(id);
-    all.filter(move |(_, row)| row.replicas.iter().any(|replica| replica.chunkserver() == id))
-        .map(|(copyset, _)| copyset)
+/// A member or a shard of a copyset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Holding {
+    pub(crate) copyset: CopysetId,
+    is_shard: bool,
+}
+
+impl Holding {
+    pub(crate) fn all_on(state: &MetaState, id: ChunkserverId) -> impl Iterator<Item = Self> {
+        let members = (state.copysets_of(id))
+            .filter(move |(_, row)| row.replicas.iter().any(|it| it.chunkserver() == id))
+            .map(|(copyset, _)| Self { copyset, is_shard: false });
+        members.chain(state.shards_of(id).map(|(copyset, _)| Self { copyset, is_shard: true }))
+    }
+
+    fn bytes(self, topology: &Topology) -> u64 {
+        match self.is_shard {
+            true => topology.shard_bytes_of(self.copyset),
+            false => topology.bytes_of(self.copyset),
+        }
+    }
+
+    /// The bytes of each volume. With stripes, that is an estimate: leaders tell only the sums.
+    pub(crate) fn volumes(self, topology: &Topology) -> Vec<(VolumeId, u64)> {
+        let coded = topology.coded_in(self.copyset);
+        let mut shares =
+            if self.is_shard { coded } else { topology.volumes_in(self.copyset) }.to_vec();
+        if coded.is_empty() {
+            return shares;
+        }
+
+        for (volume, bytes) in shares.iter_mut().filter(|_| !self.is_shard) {
+            let at = coded.binary_search_by_key(volume, |pair| pair.0);
+            *bytes = bytes.saturating_sub(at.map_or(0, |at| coded[at].1));
+        }
+        let sum = shares.iter().map(|(_, bytes)| u128::from(*bytes)).sum::<u128>().max(1);
+        for (_, bytes) in &mut shares {
+            *bytes = (u128::from(*bytes) * u128::from(self.bytes(topology)) / sum) as u64;
+        }
+        shares
+    }
 }

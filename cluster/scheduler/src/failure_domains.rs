@@ -1,12 +1,14 @@
-//! Failure domains: which chunkservers may hold replicas of one copyset.
+//! Failure domains: which chunkservers may hold replicas and shards of one copyset.
 //!
 //! Replicas lie in distinct zones. If the cluster has a host for each replica, they also lie on
-//! distinct hosts, and that comes first.
+//! distinct hosts, and that comes first. Shards are spread as far as possible, see [`Crowding`].
 
 use super::{ServerView, View};
 use crate::copyset_members::has_enough;
 use crate::topology::ServerState;
 use spline_types::ChunkserverId;
+use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
+use spline_types::ordered::set_of;
 
 /// What a chunkserver has in common with some others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,6 +63,58 @@ impl<'a> Domains<'a> {
     /// or have room.
     pub(super) fn has(self, others: &[&ServerView], is_so: impl Fn(Shared) -> bool) -> bool {
         lasting(self.view).any(|server| is_so(self.shared(server, others)))
+    }
+}
+
+/// Most shards of a copyset on one host or in one zone: as many as may be lost.
+const SHARDS_TOGETHER_MAX: usize = SHARDS - DATA_FRAGMENTS;
+
+/// With how many other shards of its copyset a shard fails together. Less is better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Crowding {
+    on_host: usize,
+    in_zone: usize,
+}
+
+impl Crowding {
+    pub(super) fn is_allowed(self) -> bool {
+        self.on_host.max(self.in_zone) < SHARDS_TOGETHER_MAX
+    }
+}
+
+/// The hosts and zones over which shards can be spread.
+#[derive(Clone, Copy)]
+pub(super) struct ShardDomains<'a> {
+    view: &'a View,
+    pub(super) hosts: usize,
+    pub(super) zones: usize,
+}
+
+impl<'a> ShardDomains<'a> {
+    pub(super) fn new(view: &'a View) -> Self {
+        let count = |of: fn(&ServerView) -> &str| set_of(lasting(view).map(of)).len();
+        Self { view, hosts: count(|it| &it.host), zones: count(|it| &it.zone) }
+    }
+
+    /// That of a shard on `id`. On a single host, as in a trial, only the zones count.
+    pub(super) fn crowding(self, id: ChunkserverId, others: &[ChunkserverId]) -> Crowding {
+        let Some(server) = self.view.servers.get(&id) else { return Crowding::default() };
+        let others = || others.iter().filter_map(|other| self.view.servers.get(other));
+        Crowding {
+            on_host: others().filter(|it| self.hosts > 1 && it.host == server.host).count(),
+            in_zone: others().filter(|it| it.zone == server.zone).count(),
+        }
+    }
+
+    /// Whether shards on these disks use fewer hosts or zones than they could, or too few.
+    pub(super) fn are_crowded(self, disks: &[ChunkserverId]) -> bool {
+        let servers = || disks.iter().filter_map(|id| self.view.servers.get(id));
+        let is_crowded = |all: usize, of: fn(&ServerView) -> &str| {
+            let together = |it| servers().filter(|other| of(other) == of(it)).count();
+            set_of(servers().map(of)).len() < all.min(SHARDS)
+                || (all > 1 && servers().any(|it| together(it) > SHARDS_TOGETHER_MAX))
+        };
+        is_crowded(self.hosts, |it| &it.host) || is_crowded(self.zones, |it| &it.zone)
     }
 }
 

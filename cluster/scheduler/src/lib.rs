@@ -7,7 +7,8 @@
 //! In this order: `cancellation` ends changes, `rebuild` replaces lost and drained replicas,
 //! `stale_replicas` those that have no room to catch up, `replica_count` corrects the number, hosts
 //! and zones of members, `copyset_growth` adds copysets,
-//! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. They read the
+//! `replica_balance` evens out disks, [`leader_balance`] spreads leadership. [`shard_placement`]
+//! does the same work for shards. They read the
 //! [`cluster_view`], and order through `round`, which has the throttles and the safety rules.
 //! `projected_load` counts what each chunkserver holds, `failure_domains` keeps replicas apart.
 //! [`obstacle`] tells why a change has no place, [`removal_safety`] whether chunkservers can be
@@ -44,6 +45,7 @@ pub mod salvage_verdicts;
 pub mod segment_allocation;
 pub(crate) mod segment_copysets;
 pub mod settings;
+pub mod shard_placement;
 mod stale_replicas;
 pub mod topology;
 pub mod trash_purge;
@@ -55,6 +57,7 @@ use rand::Rng;
 use round::Round;
 use spline_metadata::record::Reason;
 use spline_metadata::record::pools::Pool;
+use spline_types::coding::ShardChange;
 use spline_types::{ChunkserverId, CopysetId};
 use std::time::Duration;
 
@@ -69,6 +72,15 @@ pub enum Operator {
         add: Vec<ChunkserverId>,
         /// The chunkserver whose replica is removed.
         remove: Option<ChunkserverId>,
+        /// Why.
+        reason: Reason,
+    },
+    /// Replace the order about a copyset's shards.
+    Shards {
+        /// The copyset.
+        copyset: CopysetId,
+        /// The order.
+        change: ShardChange,
         /// Why.
         reason: Reason,
     },
@@ -104,6 +116,8 @@ pub struct Limits {
     pub follows_disk_size: bool,
     /// The chunkservers with which the cluster began.
     pub initial_chunkservers: usize,
+    /// Whether its cold data is coded.
+    pub codes: bool,
 }
 
 impl From<&Settings> for Limits {
@@ -117,6 +131,7 @@ impl From<&Settings> for Limits {
             follows_disk_size: !settings.ignores_disk_size
                 && settings.first_copysets() == settings.default_copysets(),
             initial_chunkservers: settings.chunkservers_needed(),
+            codes: false,
         }
     }
 }
@@ -125,7 +140,7 @@ impl Limits {
     /// The settings for one pool. `copysets` and `initial_chunkservers` describe `default`. Any
     /// other pool begins small, and grows with its disks.
     pub fn of(settings: &Settings, pool: &Pool) -> Self {
-        let all = Self::from(settings);
+        let all = Self { codes: pool.code_after().is_some(), ..Self::from(settings) };
         pool.replicas.map_or(all, |replicas| Self {
             replicas: replicas as usize,
             scatter_width: all.scatter_width.max(replicas as usize - 1),
@@ -154,6 +169,7 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     if rebuild::repair(&mut round) == round::OrderOutcome::Throttled {
         cancellation::balancing(&mut round);
     }
+    shard_placement::repair(&mut round);
 
     let is_whole = view
         .copysets
@@ -164,8 +180,12 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
         rebuild::drain(&mut round);
         replica_count::correct(&mut round);
         copyset_growth::grow(&mut round, random);
+        shard_placement::arrange(&mut round);
         if is_whole && round.operators.is_empty() {
             replica_balance::even_out(&mut round);
+        }
+        if is_whole && round.operators.is_empty() && round.changes == 0 && !view.is_rapid {
+            shard_placement::even_out(&mut round);
         }
     }
 

@@ -22,6 +22,8 @@ pub enum Rule {
     MassSilence,
     /// Only a majority can change the members, and that is lost.
     BeyondRepair,
+    /// No disk is left for a shard.
+    ShardPlace,
 }
 
 impl Rule {
@@ -30,6 +32,7 @@ impl Rule {
         let what = match reason {
             Reason::Repair => "be rebuilt",
             Reason::Drain => "leave a draining chunkserver",
+            Reason::Replicas if self == Self::ShardPlace => "be coded",
             Reason::Replicas => "get the configured number of replicas",
             Reason::Zone => "be spread over distinct hosts and zones",
             Reason::Balance => "be moved",
@@ -57,6 +60,10 @@ impl Rule {
             }
             Self::BeyondRepair => {
                 "the quorum is lost: bring back one of the disks that were given up"
+            }
+            Self::ShardPlace => {
+                "each of the six shards needs a disk of its own with room, at most two of them on a \
+                 host or in a zone: start or add a chunkserver"
             }
             Self::OldBuild => "the leader runs an older build: upgrade all chunkservers",
             Self::MassSilence => {

@@ -37,7 +37,7 @@ impl Growth {
             let samples = self.0.entry(space.pool.id).or_default();
             if samples.back().is_none_or(|last| now.saturating_duration_since(last.at) >= INTERVAL)
             {
-                samples.push_back(Sample { at: now, used: space.used });
+                samples.push_back(Sample { at: now, used: space.taken() });
             }
             if samples.len() > SAMPLES_MAX {
                 samples.pop_front();

@@ -9,9 +9,10 @@ use crate::settings::Settings;
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::pools::Pool;
-use spline_types::ChunkserverId;
+use spline_types::coding::SHARDS;
 use spline_types::ordered::{map_of, set_of};
 use spline_types::space::Fill;
+use spline_types::{ChunkserverId, CopysetId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -33,15 +34,22 @@ pub struct Space {
     pub copysets: usize,
     /// The capacity of its disks.
     pub raw: u64,
-    /// What those that stay can hold, with each replica in a failure domain of its own.
+    /// What those that stay can hold, with each replica in a failure domain of its own. It grows by
+    /// what coding has saved.
     pub usable: u64,
-    /// The part of that which guests may take. The disks keep the rest spare.
+    /// The part of that which the disks keep spare.
+    pub spare: u64,
+    /// What guests may take of the disks.
     pub limit: u64,
     /// What guests may still take, likewise.
     pub available: u64,
     /// What its copysets hold.
     pub used: u64,
-    /// The part of that which only snapshots hold.
+    /// The part of that which is coded.
+    pub coded: u64,
+    /// The raw bytes that it would take in addition if it were replicated.
+    pub saved: u64,
+    /// The part of `used` which only snapshots hold.
     pub snapshots: u64,
     /// The part which volumes in the trash hold, with their snapshots.
     pub trash: u64,
@@ -92,7 +100,8 @@ impl Space {
         for (id, copyset) in state.copysets() {
             let Some(space) = all.get_mut(&copyset.pool) else { continue };
             space.copysets += 1;
-            space.used = space.used.saturating_add(topology.bytes_of(id));
+            space.used = space.used.saturating_add(topology.stored_of(id));
+            space.count_stripes(topology, id);
             space.snapshots = space.snapshots.saturating_add(topology.snapshot_bytes_of(id));
             space.is_complete &= copyset.chunks == 0 || topology.knows_usage(id);
 
@@ -108,6 +117,22 @@ impl Space {
             space.trash_volumes += 1;
         }
         all.into_values().collect()
+    }
+
+    fn count_stripes(&mut self, topology: &Topology, id: CopysetId) {
+        let coded = topology.coded_in(id).iter().map(|(_, bytes)| *bytes);
+        self.coded = coded.fold(self.coded, u64::saturating_add);
+
+        let freed = topology.stored_of(id).saturating_sub(topology.bytes_of(id));
+        let shards = topology.shard_bytes_of(id).saturating_mul(SHARDS as u64);
+        let saved = freed.saturating_mul(self.replicas.into()).saturating_sub(shards);
+        self.saved = self.saved.saturating_add(saved);
+        self.usable = self.usable.saturating_add(saved / u64::from(self.replicas.max(1)));
+    }
+
+    /// What its data takes of `limit`.
+    pub fn taken(&self) -> u64 {
+        self.used.saturating_sub(self.saved / u64::from(self.replicas.max(1)))
     }
 
     /// How much is taken of what guests may take.
@@ -163,6 +188,7 @@ impl Space {
             is_complete: own.iter().all(|server| topology.last_report(server.id).is_some()),
             ..Self::default()
         };
+        let space = Self { spare: space.usable.saturating_sub(space.limit), ..space };
         if space.percent() < WARNING_PERCENT {
             return space;
         }

@@ -5,6 +5,7 @@ use super::cluster_view::Moving;
 use super::{CopysetView, View};
 use spline_metadata::record::Reason;
 use spline_types::ChunkserverId;
+use spline_types::coding::{ShardChange, ShardTable};
 use std::collections::BTreeMap;
 
 /// What a replica weighs besides its data. An empty one attracts new data too.
@@ -14,7 +15,8 @@ pub(super) const REPLICA_BYTES: u64 = 1 << 30;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     pub(super) replicas: usize,
-    /// Bytes of its replicas, and [`REPLICA_BYTES`] for each.
+    pub(super) shards: usize,
+    /// Bytes of its replicas and shards, and [`REPLICA_BYTES`] for each replica.
     pub(super) weight: u64,
     /// Bytes that have yet to arrive of the copies that it takes.
     pub(super) promised: u64,
@@ -26,7 +28,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Bytes of its replicas, when all have caught up.
+    /// Bytes of its replicas and shards, when all have caught up.
     pub(super) fn bytes(self) -> u64 {
         self.weight.saturating_sub(self.replicas as u64 * REPLICA_BYTES)
     }
@@ -49,6 +51,8 @@ impl Loads {
             if let Some(change) = copyset.change.as_ref().filter(|change| !change.never_fits()) {
                 loads.change(copyset, &change.add, change.remove, change.reason);
             }
+            loads.hold_shards(copyset, copyset.shards.row.table, 1);
+            copyset.shards.row.change.iter().for_each(|it| loads.change_shards(copyset, it));
             if let Some(leader) = view.transfers.get(&copyset.id).copied().or(copyset.leader) {
                 loads.at(leader).leads += 1;
             }
@@ -87,6 +91,31 @@ impl Loads {
         }
         if let Some(leader) = copyset.leader.filter(|_| !begun.is_some_and(Moving::awaits_room)) {
             self.at(leader).gives += add.len();
+        }
+    }
+
+    /// Counts a change of shards.
+    pub(super) fn change_shards(&mut self, copyset: &CopysetView, change: &ShardChange) {
+        let (table, bytes) = (copyset.shards.row.table, copyset.shards.bytes);
+        self.hold_shards(copyset, table, -1);
+        self.hold_shards(copyset, table.after(change).unwrap_or(table), 1);
+
+        for shard in change.new_shards().filter(|_| bytes > 0) {
+            let load = self.at(shard.chunkserver);
+            load.takes += 1;
+            load.promised = load.promised.saturating_add(bytes);
+        }
+        if let Some(leader) = copyset.leader.filter(|_| bytes > 0) {
+            self.at(leader).gives += change.new_shards().count().min(1);
+        }
+    }
+
+    fn hold_shards(&mut self, copyset: &CopysetView, table: ShardTable, sign: isize) {
+        let step = if sign > 0 { u64::saturating_add } else { u64::saturating_sub };
+        for shard in table.iter() {
+            let load = self.at(shard.chunkserver);
+            load.shards = load.shards.saturating_add_signed(sign);
+            load.weight = step(load.weight, copyset.shards.bytes);
         }
     }
 

@@ -8,7 +8,7 @@ use crate::topology::ServerState;
 use spline_metadata::record::Reason;
 use spline_types::ChunkserverId;
 
-fn is_overdue(round: &Round, id: ChunkserverId) -> bool {
+pub(super) fn is_overdue(round: &Round, id: ChunkserverId) -> bool {
     round.view.server_is(id, |server| {
         server.state == ServerState::Down
             && !server.is_maintained

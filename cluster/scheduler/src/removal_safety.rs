@@ -1,16 +1,17 @@
 //! Judges whether the cluster can do without some chunkservers: for good (drain), or for a while
 //! (maintenance).
 
-use super::failure_domains::Domains;
+use super::failure_domains::{Domains, ShardDomains};
 use super::{CopysetView, Limits, ServerView, View};
-use crate::topology::ServerState;
+use crate::topology::{ServerState, ShardState};
+use spline_types::coding::ShardId;
 use spline_types::ordered::set_of;
 use spline_types::{ByteSize, ChunkserverId};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Checks that all replicas of these chunkservers, and of those that are drained already, have a
+/// Checks that all replicas and shards of these chunkservers, and of those that are drained already, have a
 /// place on the others.
 ///
 /// # Errors
@@ -19,17 +20,21 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
     let leaves = |id: &ChunkserverId| {
         servers.contains(id) || view.server_is(*id, |server| server.is_draining)
     };
-    if !view.copysets.iter().any(|copyset| copyset.members.iter().any(|id| servers.contains(id))) {
+    let is_concerned = |copyset: &CopysetView| {
+        let shards = copyset.shards.states.keys().map(|shard| &shard.chunkserver);
+        copyset.members.iter().chain(shards).any(|id| servers.contains(id))
+    };
+    if !view.copysets.iter().any(is_concerned) {
         return Ok(());
     }
     let staying =
         view.servers.iter().filter(|(id, server)| !leaves(id) && server.state != ServerState::Gone);
-    let mut rooms: Vec<(&ServerView, u64)> = staying
-        .filter(|(_, server)| {
-            server.state == ServerState::Up
-                || server.is_maintained
-                || server.silent_for < limits.rebuild_after
-        })
+    let staying = Vec::from_iter(staying.filter(|(_, server)| {
+        server.state == ServerState::Up
+            || server.is_maintained
+            || server.silent_for < limits.rebuild_after
+    }));
+    let mut rooms: Vec<(&ServerView, u64)> = (staying.iter().copied())
         .map(|(_, server)| (server, if server.full { 0 } else { server.fill().background_room() }))
         .collect();
 
@@ -91,7 +96,10 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
         }
     }
     match homeless {
-        0 => Ok(()),
+        0 => {
+            let rooms = staying.iter().zip(rooms).map(|((id, _), (_, room))| (**id, room));
+            may_move_shards(view, leaves, rooms.collect())
+        }
         _ => Err(format!(
             "{} would have to move, and {} of that find no room on a host and in a zone that the \
              other replicas leave free: add space first, or delete volumes",
@@ -99,6 +107,35 @@ pub fn may_drain(view: &View, servers: &[ChunkserverId], limits: Limits) -> Resu
             ByteSize(homeless)
         )),
     }
+}
+
+/// Checks that the shards which leave fit into the `rooms` of the other disks.
+fn may_move_shards(
+    view: &View,
+    leaves: impl Fn(&ChunkserverId) -> bool,
+    mut rooms: BTreeMap<ChunkserverId, u64>,
+) -> Result<(), String> {
+    let domains = ShardDomains::new(view);
+    for CopysetView { id, shards, .. } in &view.copysets {
+        let disks = shards.row.next_table().iter().map(|shard| shard.chunkserver);
+        let (leaving, mut others): (Vec<_>, Vec<_>) = disks.partition(&leaves);
+        for _ in leaving {
+            let is_apart = |id| !others.contains(&id) && domains.crowding(id, &others).is_allowed();
+            let places =
+                rooms.iter_mut().filter(|(id, room)| is_apart(**id) && **room >= shards.bytes);
+            let Some((place, room)) = places.max_by_key(|(_, room)| **room) else {
+                return Err(format!(
+                    "a shard would find no disk of its own with room, at most two on a host or in \
+                     a zone: add one first, or turn coding off and wait until spline df shows \
+                     nothing coded: copyset={id} shard_bytes={}",
+                    shards.bytes
+                ));
+            };
+            *room -= shards.bytes;
+            others.push(*place);
+        }
+    }
+    Ok(())
 }
 
 /// Checks that no copyset has its majority on one host of these chunkservers.
@@ -127,7 +164,8 @@ pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String
     Ok(())
 }
 
-/// How many copysets would stop, or hold an election, if these chunkservers stopped now. Only
+/// How many copysets would stop, hold an election, or lack shards to read,
+/// if these chunkservers stopped now. Only
 /// members that were heard `within` this time count, because one that has just been stopped seems
 /// up for some seconds.
 pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> usize {
@@ -143,5 +181,18 @@ pub fn dependent(view: &View, servers: &[ChunkserverId], within: Duration) -> us
                 || copyset.leader.iter().chain(next).any(|id| servers.contains(id))
                 || 2 * copyset.members.iter().filter(stays).count() <= copyset.members.len())
     };
-    view.copysets.iter().filter(depends).filter(|copyset| !view.is_beyond_repair(copyset)).count()
+    let needs_shard = |CopysetView { shards, .. }: &CopysetView| {
+        let is_away = |shard: ShardId| {
+            let stays = |it: &ServerView| !it.is_maintained && it.silent_for <= within;
+            servers.contains(&shard.chunkserver)
+                || shards.states.get(&shard) != Some(&ShardState::Whole)
+                || !view.server_is(shard.chunkserver, stays)
+        };
+        shards.may_have_stripes
+            && shards.row.table.iter().any(|shard| servers.contains(&shard.chunkserver))
+            && !shards.row.table.can_spare(is_away, |shard| shards.is_lost(shard))
+    };
+
+    let all = view.copysets.iter().filter(|copyset| depends(copyset) || needs_shard(copyset));
+    all.filter(|copyset| !view.is_beyond_repair(copyset)).count()
 }

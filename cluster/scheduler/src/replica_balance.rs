@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 /// Chunkservers count as even if the emptier one is within this part of the fuller one. Less is not
 /// worth a copy.
-const TOLERANCE: f64 = 0.1;
+pub(super) const TOLERANCE: f64 = 0.1;
 
 /// Orders moves until the throttles stop it. Rests while other schedulers have work, whose result
 /// would change the picture.

@@ -159,7 +159,10 @@ fn serves(
 ) -> bool {
     !row.gone
         && (state.pools().has(pool, row) || topology.is_nearly_full(row.id, now))
-        && state.copysets_of(row.id).any(|(_, copyset)| copyset.pool == pool)
+        && state
+            .copysets_of(row.id)
+            .chain(state.shards_of(row.id))
+            .any(|(_, copyset)| copyset.pool == pool)
 }
 
 #[cfg(test)]

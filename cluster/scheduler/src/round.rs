@@ -60,7 +60,10 @@ impl<'a> Round<'a> {
             changes: view
                 .copysets
                 .iter()
-                .filter(|copyset| copyset.change.as_ref().is_some_and(|it| !it.awaits_room()))
+                .filter(|copyset| {
+                    copyset.change.as_ref().is_some_and(|it| !it.awaits_room())
+                        || copyset.shards.copies().count() > 0
+                })
                 .filter(|copyset| !view.is_beyond_repair(copyset))
                 .count(),
             transfers: view.transfers.len(),
@@ -97,7 +100,7 @@ impl<'a> Round<'a> {
     }
 
     /// Likewise for a rebuild.
-    fn has_room_to_rebuild(&self, id: ChunkserverId, bytes: u64) -> bool {
+    pub(super) fn has_room_to_rebuild(&self, id: ChunkserverId, bytes: u64) -> bool {
         self.view.server_is(id, |server| {
             let used = self.used_soon(id, server);
             let fill = Fill::for_replicas(used, server.capacity, server.spare);
@@ -315,7 +318,10 @@ pub(super) fn hand_over(round: &mut Round, copyset: &CopysetView, from: Chunkser
 /// Chunkservers that are away on purpose, or were rebuilt already, do not count.
 fn has_mass_silence(view: &View, loads: &Loads) -> bool {
     let silent = view.servers.iter().filter(|(id, server)| {
-        server.state == ServerState::Down && !server.is_maintained && loads.of(**id).replicas > 0
+        let load = loads.of(**id);
+        server.state == ServerState::Down
+            && !server.is_maintained
+            && load.replicas + load.shards > 0
     });
     let hosts: Vec<&str> = silent.map(|(_, server)| server.host.as_str()).collect();
     let all = view.servers.values().filter(|server| server.state != ServerState::Gone).count();

@@ -8,7 +8,8 @@ use spline_metadata::record::Copyset;
 use spline_metadata::record::is_majority;
 use spline_metadata::record::salvage::{Stamp, Start};
 use spline_metadata::refusal::Refusal;
-use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId};
+use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardId};
+use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,19 @@ pub const TERM_STEP: u64 = 1 << 32;
 /// The copysets that have no quorum without the lost chunkservers.
 pub type Plan = BTreeMap<CopysetId, PlannedRestart>;
 
-/// How one of them is restarted.
+/// The copysets whose stripes have too few shards without the lost chunkservers.
+pub type LostStripes = BTreeMap<CopysetId, LostShards>;
+
+/// What one of those has lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostShards {
+    /// The shards to write off.
+    pub shards: Vec<ShardId>,
+    /// The volumes with coded data there; `None` if any may have some.
+    pub volumes: Option<Vec<VolumeId>>,
+}
+
+/// How a copyset without a quorum is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedRestart {
     /// What the log records of it.
@@ -67,6 +80,25 @@ impl Planner<'_> {
             }
         }
         Ok(plan)
+    }
+
+    /// The stripes that are lost, unless an earlier salvage has listed them.
+    pub fn lost_stripes(&self) -> LostStripes {
+        let Self { state, topology, lost, now, .. } = *self;
+        let lost_in = |(id, row): (CopysetId, &Copyset)| {
+            let is_lost = |shard: &ShardId| {
+                lost.contains(&shard.chunkserver)
+                    || state.chunkserver(shard.chunkserver).is_none_or(|server| server.banned)
+                    || topology.has_lost_shard(id, *shard)
+                    || row.shards.written_off.contains(shard)
+            };
+            let shards = Vec::from_iter(row.shards.table.iter().filter(is_lost));
+            let is_hit = SHARDS - shards.len() < DATA_FRAGMENTS
+                && shards != row.shards.written_off
+                && topology.may_have_stripes(id, row, now);
+            is_hit.then(|| (id, LostShards { shards, volumes: topology.coded_volumes(id, now) }))
+        };
+        state.copysets().filter_map(lost_in).collect()
     }
 
     fn ensure_lost(&self, id: ChunkserverId) -> Result<(), Refusal> {

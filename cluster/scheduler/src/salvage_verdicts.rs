@@ -2,7 +2,7 @@
 //! by the evidence of its sessions, or by its stamps.
 
 use super::closed_sessions::ClosedSessions;
-use super::salvage_plan::{Plan, PlannedRestart};
+use super::salvage_plan::{LostStripes, Plan, PlannedRestart};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
 use spline_metadata::record::{Volume, Writer};
@@ -45,10 +45,12 @@ pub fn doubted_flattens(state: &MetaState, plan: &Plan) -> Vec<VolumeId> {
     clones.filter(is_doubted).map(|clone| clone.id).collect()
 }
 
-/// Each volume that has data in the copysets of a plan, with its loss unless it is intact.
+/// Each volume that has data in the copysets of a plan or in lost stripes, with its loss
+/// unless it is intact.
 pub fn judge(
     state: &MetaState,
     plan: &Plan,
+    stripes: &LostStripes,
     answers: &Answers,
     closed: &ClosedSessions,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
@@ -58,7 +60,18 @@ pub fn judge(
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
             return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
         }
-        own_loss(state, volume, plan, answers.get(&volume.id), closed)
+        let own = own_loss(state, volume, plan, answers.get(&volume.id), closed);
+        let mut copysets =
+            if stripes.is_empty() { BTreeSet::new() } else { state.copysets_with(volume.id) };
+        copysets.retain(|id| {
+            stripes.get(id).is_some_and(|it| it.volumes.iter().all(|all| all.contains(&volume.id)))
+        });
+        if copysets.is_empty() {
+            return own;
+        }
+        let mut loss = Loss { copysets, ..Loss::default() };
+        own.flatten().iter().for_each(|own| loss.add(own));
+        Some(Some(loss))
     };
     let own = map_of(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
 

@@ -102,6 +102,7 @@ impl World {
             Operator::Transfer { copyset, to } => {
                 assert!(self.view.transfers.insert(copyset, to).is_none())
             }
+            Operator::Shards { .. } => panic!("nothing is coded"),
             Operator::NextFounder(_) => panic!("all have had a leader"),
         }
     }

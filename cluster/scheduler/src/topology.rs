@@ -6,17 +6,20 @@
 //! which ones lead, and how full they are. Must never know: the log, the network, generated types.
 //!
 //! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets,
-//! `follower_lag` judges followers, `usage` sums bytes, `demotions` judges disks and networks.
+//! `follower_lag` judges followers, `usage` sums bytes, `shards` judges shards,
+//! `demotions` judges disks and networks.
 
 pub mod demotions;
 mod follower_lag;
 mod replicas;
 mod report;
+mod shards;
 mod usage;
 
 pub use demotions::{Cause, Demotion, HealthReport};
 pub use replicas::{HeldReplica, Leader};
 pub use report::{GatewayReport, Heartbeat, RefusedVolume, ReplicaReport, Unsound, VolumeWait};
+pub use shards::ShardState;
 
 use crate::roster::{Roster, Terms};
 use crate::settings::Settings;
@@ -91,6 +94,7 @@ pub struct Topology {
     /// When the last leader of a copyset resigned, as long as no new leader has reported.
     resigned: HashMap<CopysetId, Instant>,
     usage: usage::Usage,
+    shards: shards::ShardReports,
     copies: HashMap<CopysetId, replicas::Copies>,
     /// The disks that are about to give up stale data, and when each was first full with it.
     freeing: BTreeMap<ChunkserverId, Option<Instant>>,
@@ -128,6 +132,7 @@ impl Topology {
             leaders: HashMap::new(),
             resigned: HashMap::new(),
             usage: usage::Usage::default(),
+            shards: shards::ShardReports::default(),
             copies: HashMap::new(),
             freeing: BTreeMap::new(),
             obstacles: Vec::new(),
@@ -167,6 +172,7 @@ impl Topology {
     /// Stores the report of a chunkserver.
     pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
         self.report_replicas(id, &mut heartbeat, now);
+        self.shards.take_held(id, &mut heartbeat);
         // A restart makes a chunkserver forget what it has found, but repairs nothing.
         if !heartbeat.unsound.is_complete {
             let (before, found) = (self.unsound(id), &mut heartbeat.unsound);
@@ -514,8 +520,13 @@ impl Topology {
         report.map_or(0, |report| report.capacity.saturating_sub(report.used))
     }
 
-    /// Stored bytes of a copyset, in one replica.
+    /// What a replica of a copyset takes on its disk.
     pub fn bytes_of(&self, copyset: CopysetId) -> u64 {
+        self.coding(copyset).map_or(self.stored_of(copyset), |report| report.replica_bytes)
+    }
+
+    /// Stored bytes of a copyset, coded or not.
+    pub(crate) fn stored_of(&self, copyset: CopysetId) -> u64 {
         self.usage.of_copyset(copyset)
     }
 

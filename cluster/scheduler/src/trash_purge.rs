@@ -9,13 +9,14 @@
 //!
 //! Clones in the trash also keep hidden snapshots, which count towards the limit of their source.
 
+use crate::disk_space::Holding;
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::snapshots::{SnapshotId, Stage};
 use spline_types::limits::{CHUNK_BYTES, VOLUME_SNAPSHOTS_MAX};
 use spline_types::ordered::set_of;
 use spline_types::space::Fill;
-use spline_types::{ChunkserverId, CopysetId, PoolName, VolumeId};
+use spline_types::{ChunkserverId, PoolName, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -44,15 +45,15 @@ pub fn victims(state: &MetaState, topology: &Topology, pass: Pass, now: Instant)
 
     for id in state.chunkservers().map(|it| it.id) {
         let Some(limit) = exceeded_limit(id, topology, pass, now) else { continue };
-        let held = || state.copysets_of(id).filter(|(_, row)| row.servers().contains(&id));
-        if !held().any(|(_, row)| pools.contains(&row.pool)) {
+        let held = || Holding::all_on(state, id);
+        if !held().filter_map(|it| state.copyset(it.copyset)).any(|row| pools.contains(&row.pool)) {
             continue;
         }
 
         let mut staying = 0u64;
-        for (copyset, _) in held() {
+        for holding in held() {
             let content =
-                contents.entry(copyset).or_insert_with(|| Content::of(copyset, state, topology));
+                contents.entry(holding).or_insert_with(|| Content::of(holding, state, topology));
             staying = staying.saturating_add(content.staying);
             for (key, bytes) in &content.trash {
                 let there = candidates.entry(*key).or_default().entry(id).or_default();
@@ -165,7 +166,7 @@ fn deleted_ms(state: &MetaState, id: VolumeId) -> u64 {
     state.in_trash(id).map_or(0, |(_, trashed)| trashed.deleted_ms)
 }
 
-/// What a copyset holds.
+/// What a replica or a shard holds.
 #[derive(Default)]
 struct Content {
     /// Bytes that are not on their way out.
@@ -175,9 +176,9 @@ struct Content {
 }
 
 impl Content {
-    fn of(copyset: CopysetId, state: &MetaState, topology: &Topology) -> Self {
+    fn of(holding: Holding, state: &MetaState, topology: &Topology) -> Self {
         let mut content = Self::default();
-        for (volume, bytes) in topology.volumes_in(copyset) {
+        for (volume, bytes) in &holding.volumes(topology) {
             if !is_leaving(state, *volume) {
                 content.staying = content.staying.saturating_add(*bytes);
             }

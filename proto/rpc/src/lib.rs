@@ -17,6 +17,7 @@ pub mod activity_reporter;
 pub mod caller;
 pub mod channel;
 pub mod cluster_id;
+mod coding;
 pub mod fault;
 pub mod guard;
 pub mod listen_address;

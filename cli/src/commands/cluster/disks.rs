@@ -6,7 +6,7 @@
 use super::maintenance;
 use crate::flags::value;
 use crate::mds_connection::Caller;
-use crate::ui::output::{Output, table};
+use crate::ui::output::{Output, counted, table};
 use crate::ui::shell_quoting::quoted;
 use crate::ui::wait::until;
 use anyhow::{Context, bail};
@@ -244,7 +244,13 @@ pub(crate) async fn drained(
 fn left(disks: &Disks) -> Option<String> {
     let replicas: u32 = disks.chunkservers.iter().map(|disk| disk.replicas).sum();
     let bytes = ByteSize(disks.chunkservers.iter().map(|disk| disk.bytes).sum());
+    let shards: u32 = disks.chunkservers.iter().map(|disk| disk.shards).sum();
     match replicas {
+        _ if shards > 0 => Some(format!(
+            "{} and {} with {bytes} left",
+            counted(replicas.into(), "replica"),
+            counted(shards.into(), "shard")
+        )),
         0 => {
             disks.in_doubt.then(|| "the leaders of copysets have yet to confirm the end".to_owned())
         }
@@ -261,7 +267,7 @@ fn human(disks: &Disks, verdict: &str) -> String {
     let row = |disk: &Disk| {
         let mut state = disk.state.to_string();
         if disk.draining {
-            state += if disk.replicas == 0 { ", drained" } else { ", draining" };
+            state += if disk.is_empty() { ", drained" } else { ", draining" };
         }
         if disk.maintenance_left_ms > 0 {
             state += &format!(", maintained for {} min", disk.maintenance_left_ms.div_ceil(60_000));
@@ -276,12 +282,13 @@ fn human(disks: &Disks, verdict: &str) -> String {
             data,
             disk.replicas.to_string(),
             disk.leads.to_string(),
+            disk.shards.to_string(),
         ]
     };
 
     let table = table(
-        &["id", "state", "zone", "host", "address", "data", "replicas", "leads"],
-        &[0, 5, 6, 7],
+        &["id", "state", "zone", "host", "address", "data", "replicas", "leads", "shards"],
+        &[0, 5, 6, 7, 8],
         disks.chunkservers.iter().map(row),
     );
     let obstacles: String =

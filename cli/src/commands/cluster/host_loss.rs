@@ -51,8 +51,9 @@ impl SilentHost {
         self.disks.iter().map(|disk| disk.id).collect()
     }
 
+    /// With the shards.
     fn replicas(&self) -> u32 {
-        self.disks.iter().map(|disk| disk.replicas).sum()
+        self.disks.iter().map(|disk| disk.replicas + disk.shards).sum()
     }
 }
 
@@ -154,7 +155,7 @@ async fn advice(client: &MdsClient, removed: &SilentHost) -> anyhow::Result<Stri
     let mut text = format!("host {name} is removed\n");
     let has_no_quorum = |copyset: &Copyset| {
         copyset.state == CopysetState::Unavailable
-            && copyset.members.iter().any(|id| ids.contains(id))
+            && copyset.members.iter().chain(&copyset.shards).any(|id| ids.contains(id))
     };
     if replicas > 0 && client.status().await?.copysets.iter().any(has_no_quorum) {
         text += "copysets have no quorum, and are not rebuilt; do not erase its disks, and see \

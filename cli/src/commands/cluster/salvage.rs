@@ -45,7 +45,8 @@ pub(super) fn verdicts(volumes: &[VolumeVerdict]) -> String {
 }
 
 fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
-    let Salvage { done, copysets, empty_copysets, volumes } = salvage;
+    let Salvage { done, copysets, empty_copysets, volumes, .. } = salvage;
+    let restarted = copysets - salvage.copysets_with_quorum;
     if *copysets == 0 {
         return "nothing to salvage: no copyset has lost its quorum with these chunkservers; see \
                 spline cluster status"
@@ -54,10 +55,16 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
 
     let mut text = verdicts(volumes);
     let restart = if *done { "restart" } else { "would restart" };
-    text += &format!(
-        "\ncopysets that {restart} from their last replica: {}; empty: {empty_copysets}\n",
-        copysets - empty_copysets
-    );
+    text.push('\n');
+    if restarted > 0 {
+        text += &format!(
+            "copysets that {restart} from their last replica: {}; empty: {empty_copysets}\n",
+            restarted - empty_copysets
+        );
+    }
+    if let count @ 1.. = salvage.copysets_without_shards {
+        text += &format!("copysets with too few shards for their coded data: {count}\n");
+    }
 
     let ids = String::from_iter(chunkservers.iter().map(|id| format!(" {id}")));
     if !done {
@@ -70,8 +77,10 @@ fn human(salvage: &Salvage, chunkservers: &[u32]) -> String {
         text += "Volumes that are not intact are read-only now, and their guests get errors. For \
                  each: spline volume losses NAME\n";
     }
-    text + "Their data has one replica until it is rebuilt. Add disks if some are lacking, and \
-            watch: spline cluster status"
+    if restarted > 0 {
+        text += "Their data has one replica until it is rebuilt. ";
+    }
+    text + "Add disks if some are lacking, and watch: spline cluster status"
 }
 
 fn row(volume: &VolumeVerdict) -> Vec<String> {

@@ -219,7 +219,7 @@ fn pools(status: &ClusterStatus) -> String {
 /// Everything that is special about a chunkserver, or `up`.
 fn state(server: &Chunkserver) -> String {
     let drain = server.drain.map(|PendingCopies { bytes_left, seconds_left }| match seconds_left {
-        _ if server.copysets == 0 => "drained".to_owned(),
+        _ if server.copysets + server.shards == 0 => "drained".to_owned(),
         Some(seconds) => format!("draining, {} left", span(seconds)),
         None => format!("draining, {} left", ByteSize(bytes_left)),
     });
@@ -312,6 +312,7 @@ mod tests {
 
     fn status() -> ClusterStatus {
         let copyset = |id, state: CopysetState| Copyset {
+            shards: Vec::new(),
             id,
             members: vec![1, 2, 3],
             leader: None,

@@ -56,7 +56,7 @@ pub(super) async fn run(args: RemoveFlags, global: &Global, output: Output) -> a
     }
     // One that was given up stays on the list while copysets count it as a member.
     let (empty, missed): (Vec<_>, Vec<_>) =
-        servers.iter().partition(|it| !args.lost || it.replicas == 0);
+        servers.iter().partition(|it| !args.lost || it.is_empty());
     for Disk { id, .. } in empty {
         let forget = async { mark_when_known(&client, DiskAction::Forget, &id.to_string()).await };
         steps.take(format!("remove chunkserver {id} from the cluster"), forget).await?;
@@ -157,7 +157,7 @@ async fn registered(
     let has_no_config = |it: &Disk| {
         Some(&it.host) == own.as_ref()
             && it.state != ServerState::Gone
-            && it.replicas > 0
+            && !it.is_empty()
             && !configured.contains(&it.address)
     };
     let has_strays = client.disks(None, None).await?.chunkservers.iter().any(has_no_config);

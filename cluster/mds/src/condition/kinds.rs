@@ -147,6 +147,11 @@ kinds! {
     DiskFailed = "disk_failed", Warning, "no failed disk has replicas";
     DiskFailing = "disk_failing", Warning, "SMART warns of no disk";
     ServiceFailed = "service_failed", Warning, "no service of a host has failed";
+    ShardMissing = "shard_missing", Warning, "no copyset lacks one shard";
+    LastShards = "last_shards", Critical, "no copyset is down to four shards";
+    ShardsUnavailable = "shards_unavailable", Critical, "all coded data can be read again";
+    StripesDamaged = "stripes_damaged", Critical, "no damaged stripe is known any more";
+    CodingStopped = "coding_stopped", Warning, "all copysets code again";
     WebhookFailed = "webhook_failed", Warning, "all webhooks take their messages";
 }
 
@@ -156,6 +161,7 @@ impl Kind {
         match self {
             Self::NoCopysets
             | Self::Unavailable
+            | Self::ShardsUnavailable
             | Self::GuestWaits
             | Self::NvmeUnserved
             | Self::FileSystemUnserved

@@ -90,6 +90,11 @@ impl Config {
             return Err("a stored value must be a count, choose one: copysets=0".into());
         }
 
+        if self.replicas < before.replicas {
+            let fits = state.ensure_replicas_fit_coding(PoolId::DEFAULT, self.replicas);
+            fits.map_err(|refusal| refusal.message)?;
+        }
+
         let own = state.chunkservers().filter(|it| state.pools().has(PoolId::DEFAULT, it));
         let zones: std::collections::BTreeSet<_> =
             own.filter(|server| !server.gone).map(|server| &server.zone).collect();

@@ -10,11 +10,14 @@
 //! `quorum_guard` keeps operators from causing one by mistake,
 //! [`registration`] decides which chunkservers may join, [`heartbeat_reply`] answers
 //! heartbeats, [`cluster_level`] raises the cluster's level, [`scrub`] follows a check of all
-//! disks, [`pools`] changes pools, [`status`] makes the status, [`crate::metrics::heartbeats`] has
+//! disks, [`pools`] changes pools, [`coding_settings`] turns coding on and off, `coding_orders`
+//! tells chunkservers of that, [`status`] makes the status, [`crate::metrics::heartbeats`] has
 //! the metrics of heartbeats.
 
 pub(crate) mod admission;
 pub(crate) mod cluster_level;
+mod coding_orders;
+pub(crate) mod coding_settings;
 pub(crate) mod disks;
 pub(crate) mod heartbeat_reply;
 pub(crate) mod pools;
@@ -38,12 +41,14 @@ use registration::{
 };
 use scrub::{RATE_MIN, Report, Scrubs, Stage};
 use spline_metadata::MetaState;
+use spline_metadata::command::coding::{CodingCommand, ReportedShards};
 use spline_metadata::command::pools::PoolCommand;
 use spline_metadata::command::{Answer, Command, LeaderReport, Members};
 use spline_metadata::record::{Chunkserver, Copyset};
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_scheduler::completeness::Completeness;
 use spline_scheduler::copyset_members::{Shape, plan_copysets};
+use spline_scheduler::salvage_plan::TERM_STEP;
 use spline_scheduler::salvage_verdicts::Answers;
 use spline_scheduler::topology::{Heartbeat, ReplicaReport, Topology, demotions};
 use spline_types::lock::Mutex;
@@ -327,10 +332,11 @@ impl Cluster {
         let mut leading = Vec::new();
         for replica in heartbeat.replicas.iter_mut().filter(|replica| replica.leader) {
             // The usage may be large, and is not logged.
-            let usage = std::mem::take(&mut replica.usage);
+            let (usage, coded) =
+                (std::mem::take(&mut replica.usage), std::mem::take(&mut replica.coded));
             metrics.usage_pairs.inc_by(usage.len() as u64);
             leading.push(replica.clone());
-            replica.usage = usage;
+            (replica.usage, replica.coded) = (usage, coded);
         }
 
         self.context.topology().report(id, heartbeat, Instant::now());
@@ -391,8 +397,12 @@ impl Cluster {
 
     fn ensure_quorums_stay(&self, lost: &[ChunkserverId]) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| {
-            let ended = quorum_guard::EndedQuorums::by(lost, state, &self.context.topology());
-            ended.ensure_unused(state)
+            let topology = self.context.topology();
+            let quorums = quorum_guard::Endangered::quorums(lost, state, &topology);
+            let stripes = quorum_guard::Endangered::stripes(lost, state, &topology, Instant::now());
+            drop(topology);
+            quorums.ensure_unused(state, "no quorum")?;
+            stripes.ensure_unused(state, "fewer than four shards")
         })
     }
 
@@ -537,7 +547,7 @@ impl Cluster {
 
 /// The commands that record reports of leaders which the state does not contain yet.
 fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Vec<Command> {
-    let mut reports = Vec::new();
+    let (mut reports, mut tables) = (Vec::new(), Vec::new());
     let mut reclaimed: BTreeMap<VolumeId, Vec<CopysetId>> = BTreeMap::new();
 
     for replica in leading.iter().filter(|replica| topology.term(replica.copyset) <= replica.term) {
@@ -550,6 +560,22 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
         };
         if state.copyset(replica.copyset).is_some_and(|copyset| copyset.news_in(&report)) {
             reports.push(report);
+        }
+
+        let ReplicaReport { copyset, term, .. } = *replica;
+        let table = replica.coding.as_ref().map(|report| report.table).unwrap_or_default();
+        // A new leader may not have applied all that its predecessor had.
+        let is_current = |row: &&Copyset| {
+            table.version >= row.shards.table.version
+                || term / TERM_STEP > row.shards.term / TERM_STEP
+                || replica.coding.as_ref().is_some_and(|it| it.is_settled)
+        };
+        if state
+            .copyset(copyset)
+            .filter(is_current)
+            .is_some_and(|row| row.shards.is_outdated_by(table, term))
+        {
+            tables.push(ReportedShards { copyset, term, table });
         }
         // Reclaims are ordered in this sequence, so those that are done are among the first.
         let last = replica.reclaimed.iter().max();
@@ -567,6 +593,9 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
         .collect();
     if !reports.is_empty() {
         commands.push(Command::CopysetsReported { reports });
+    }
+    if !tables.is_empty() {
+        commands.push(Command::Coding(CodingCommand::Reported(tables)));
     }
     commands.extend(leading.iter().filter_map(|it| salvage::missed_deletions(state, topology, it)));
     commands

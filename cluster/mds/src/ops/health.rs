@@ -10,10 +10,12 @@
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
 //! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors,
+//! `coding_warnings` of shards and stripes,
 //! [`host_warnings`] of whole hosts and of what their agents see.
 //! `space_warnings` warns of disks without room, and `space_phrases` tells what holds them.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
 
+mod coding_warnings;
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
@@ -137,6 +139,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     loss_warnings::warn_of_losses(&mut condition, scene);
     stall_warnings::warn_of_sick(&mut condition, scene, survey);
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
+    coding_warnings::warn(&mut condition, scene, survey);
     space_warnings::warn_of_no_room(&mut condition, scene, survey);
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     space_warnings::warn_of_nearly_full(&mut condition, scene, survey);

@@ -165,6 +165,8 @@ pub(crate) struct VolumeInfo {
     pub waiter: Option<String>,
     /// Bytes in one replica, as last reported.
     pub bytes_stored: u64,
+    /// The part of them that is coded.
+    pub coded_bytes: u64,
     /// That of its worst copyset.
     pub health: VolumeHealth,
     /// Its listed snapshots, with those from before a move.
@@ -190,6 +192,7 @@ impl VolumeInfo {
             waiter: None,
             moves: MoveInfo::default(),
             bytes_stored: 0,
+            coded_bytes: 0,
             health: VolumeHealth::Unknown,
             snapshots: state.snapshot_count(volume) as u32,
             parent: state.parent(volume),
@@ -582,6 +585,7 @@ impl Volumes {
             waiter: waiters.of(&info.volume, now).next().map(|gateway| gateway.id.clone()),
             lease_left: leases.left(info.volume.id, info.volume.epoch, now),
             bytes_stored: topology.bytes_of_volume(info.volume.id),
+            coded_bytes: topology.coded_of_volume(info.volume.id),
             ..info
         };
         rows.into_iter().map(complete).collect()

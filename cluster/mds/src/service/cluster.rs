@@ -22,6 +22,7 @@ use spline_raft::{Symptom, Thresholds};
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
 use spline_scheduler::topology::{HealthReport, Heartbeat, ReplicaReport, Topology, Unsound};
+use spline_types::coding::CodingReport;
 use spline_types::ordered::set_of;
 use spline_types::space::TransferSpace;
 use spline_types::{ChunkserverId, CopysetId, DiskClass, Level, ReplicaId, VolumeId};
@@ -131,6 +132,7 @@ async fn heartbeat(
         newest_level: Level::new(asked.newest_level),
         lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
         refusals: asked.refusals.into_iter().take(REFUSALS_MAX).map(legible).collect(),
+        shards: asked.shards.into_iter().map(Into::into).collect(),
         replicas: asked.copysets.into_iter().map(|copyset| replica_report(id, copyset)).collect(),
     };
     let seen = Revision { history: asked.history, index: asked.revision };
@@ -144,7 +146,11 @@ async fn heartbeat(
         class: DiskClass::of_disk(&asked.class).ok(),
         caller,
         scrub: asked.scrub.map(scrub_report),
-        has: Digests { book: asked.book_digest, assignments: asked.assignments_digest },
+        has: Digests {
+            book: asked.book_digest,
+            assignments: asked.assignments_digest,
+            coding: asked.coding_digest,
+        },
     };
     let orders = leadership.cluster.heartbeat(from, heartbeat).await?;
     hosts::claim(&leadership.context, who, id).await?;
@@ -341,6 +347,11 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
             .iter()
             .map(|usage| (VolumeId::new(usage.volume_id), usage.bytes))
             .collect(),
+        coded: (report.usage.iter().filter(|usage| usage.coded_bytes > 0))
+            .map(|usage| (VolumeId::new(usage.volume_id), usage.coded_bytes))
+            .collect(),
+        coding: (report.coding.map(CodingReport::from))
+            .map(|it| CodingReport { trouble: legible(it.trouble), ..it }),
         reclaimed: report.reclaimed_volumes.into_iter().map(VolumeId::new).collect(),
         stopped: report.stopped,
         usage_from: report.usage_from,
@@ -380,6 +391,8 @@ fn heartbeat_reply(orders: Orders) -> pb::HeartbeatReply {
 
     pb::HeartbeatReply {
         interval_ms: millis(orders.interval),
+        coding_digest: orders.digests.coding,
+        coding: (!orders.knows_coding).then(|| orders.coding.into()),
         book_digest: orders.digests.book,
         assignments_digest: orders.digests.assignments,
         usage_wanted: orders.usage_wanted.iter().map(|copyset| copyset.get()).collect(),

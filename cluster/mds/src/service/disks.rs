@@ -118,18 +118,20 @@ async fn execute(
 }
 
 fn reply(disks: Disks) -> pb::DisksReply {
-    let disk = |Disk { row, host, state, replicas, bytes, leads, maintenance }| pb::DiskState {
-        id: row.id.get(),
-        address: row.address.unwrap_or_default(),
-        zone: row.zone,
-        host,
-        state: state.name().to_owned(),
-        draining: row.draining,
-        maintenance_left_ms: millis(maintenance),
-        replicas: replicas as u32,
-        bytes,
-        leads: leads as u32,
-    };
+    let disk =
+        |Disk { row, host, state, replicas, shards, bytes, leads, maintenance }| pb::DiskState {
+            id: row.id.get(),
+            address: row.address.unwrap_or_default(),
+            zone: row.zone,
+            host,
+            state: state.name().to_owned(),
+            draining: row.draining,
+            maintenance_left_ms: millis(maintenance),
+            replicas: replicas as u32,
+            shards: shards as u32,
+            bytes,
+            leads: leads as u32,
+        };
     pb::DisksReply {
         disks: disks.disks.into_iter().map(disk).collect(),
         in_doubt: disks.in_doubt,

@@ -4,6 +4,7 @@ use super::routes::Routes;
 use super::{optional, parsed};
 use crate::clock::unix_ms;
 use crate::condition::Condition;
+use crate::ops::chunkservers::coding_settings::PoolCode;
 use crate::ops::chunkservers::pools::PoolChange;
 use crate::ops::leadership::Leadership;
 use crate::ops::quotas::{self, LimitChange};
@@ -12,13 +13,16 @@ use spline_metadata::record::pools::Quota;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
 use spline_scheduler::pool_space::Space;
+use spline_types::coding::CODE;
 use spline_types::{ByteSize, DiskClass};
+use std::time::Duration;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .route(pb::pools::List, list_pools)
         .route(pb::pools::Create, create_pool)
         .route(pb::pools::Set, set_pool)
+        .route(pb::pools::SetCode, set_code)
         .route(pb::pools::Remove, remove_pool)
         .route(pb::quotas::List, list_quotas)
         .route(pb::quotas::Set, set_quota)
@@ -55,6 +59,22 @@ async fn set_pool(leadership: &Leadership, asked: pb::PoolRequest) -> Result<pb:
     let space = leadership.cluster.set_pool(&name, change.clone()).await?;
     tracing::info!(%name, ?change, "pool changed");
     Ok(pool(space))
+}
+
+async fn set_code(
+    leadership: &Leadership,
+    asked: pb::SetPoolCodeRequest,
+) -> Result<pb::Pool, Refusal> {
+    let after = asked.after_seconds.map(Duration::from_secs);
+    let code = match asked.code.as_str() {
+        CODE => PoolCode::On { after, force: asked.force },
+        "off" if after.is_none() => PoolCode::Off,
+        "off" => return Err(Refusal::invalid("a pool without coding has no time, leave it out")),
+        other => {
+            return Err(Refusal::invalid(format!("the code is {CODE} or off: code={other:.64}")));
+        }
+    };
+    leadership.cluster.set_pool_code(&parsed(&asked.name)?, code).await.map(pool)
 }
 
 async fn remove_pool(
@@ -132,7 +152,10 @@ fn pool(space: Space) -> pb::Pool {
         encrypt: space.pool.encrypts,
         garbage_bytes: space.garbage,
         transfer_bytes: space.transfers,
-        spare_bytes: space.usable.saturating_sub(space.limit),
+        spare_bytes: space.spare,
+        code_after_seconds: space.pool.code_after().map(|time| time.as_secs()),
+        coded_bytes: space.coded,
+        saved_bytes: space.saved,
         full_in_seconds: space.full_in.map(|time| time.as_secs()),
         warnings: warnings.map(super::cluster::warning).collect(),
     }

@@ -38,6 +38,8 @@ async fn run(
     let salvaged = leadership.cluster.salvage(&lost, asked.confirmed).await?;
     Ok(pb::SalvageReply {
         copysets: salvaged.copysets as u32,
+        copysets_without_shards: salvaged.without_shards as u32,
+        copysets_with_quorum: salvaged.with_quorum as u32,
         empty_copysets: salvaged.empty_copysets as u32,
         volumes: salvaged.volumes.into_iter().map(verdict).collect(),
     })

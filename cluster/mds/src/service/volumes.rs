@@ -29,6 +29,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::volumes::Label, label)
         .route(pb::volumes::Protect, protect)
         .route(pb::volumes::CheckSettings, check_settings)
+        .route(pb::volumes::SetCode, set_code)
         .route(pb::volumes::Delete, delete)
 }
 
@@ -122,6 +123,15 @@ async fn protect(
     Ok(volume(&leadership.volumes.set_attributes(&name, "protection", author(), command).await?))
 }
 
+async fn set_code(
+    leadership: &Leadership,
+    asked: pb::SetVolumeCodeRequest,
+) -> Result<pb::Volume, Refusal> {
+    let row = leadership.volumes.get(&name(&asked.name)?).await?.volume;
+    leadership.cluster.exclude_from_coding(&row, asked.stays_replicated).await?;
+    Ok(volume(&leadership.volumes.get_by_id(row.id).await?))
+}
+
 async fn check_settings(
     leadership: &Leadership,
     asked: pb::CheckSettingsRequest,
@@ -180,6 +190,8 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         limits: volume.limits.to_string(),
         segments_allocated: info.segments,
         bytes_stored: info.bytes_stored,
+        coded_bytes: info.coded_bytes,
+        stays_replicated: volume.attributes.stays_replicated,
         session: volume.session.as_ref().map(|session| pb::Session {
             epoch: volume.epoch.get(),
             gateway: session.gateway.id.clone(),

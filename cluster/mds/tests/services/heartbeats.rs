@@ -58,7 +58,7 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
             if wanted.contains(&id) {
                 pb::CopysetReport {
                     usage_from: 0,
-                    usage: vec![pb::VolumeUsage { volume_id, bytes: 1 }],
+                    usage: vec![pb::VolumeUsage { coded_bytes: 0, volume_id, bytes: 1 }],
                     ..unchanged
                 }
             } else {

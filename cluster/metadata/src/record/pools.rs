@@ -22,6 +22,9 @@ pub struct Pool {
     /// New volumes are encrypted, and plain ones are refused.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub encrypts: bool,
+    /// `None` if it was never coded. Not before level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coding: Option<super::coding::Coding>,
     /// The last volume that was purged from the trash because the pool needed space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purged: Option<EarlyPurge>,
@@ -118,6 +121,9 @@ pub struct Attributes {
     /// An admin has protected a tenant's volume, and the tenant can not end that.
     #[serde(skip_serializing_if = "Not::not")]
     pub imposed_protection: bool,
+    /// It is not coded, whatever its pool says. Not before level 7.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub stays_replicated: bool,
 }
 
 /// How a volume has come into the trash.

@@ -74,6 +74,7 @@ fn each_kind_has_a_sample() {
     assert_complete::<crate::command::mirrors::MirrorCommand>(COMMANDS);
     assert_complete::<crate::command::mirrors::MirrorChange>(COMMANDS);
     assert_complete::<crate::command::operations::OperationsCommand>(COMMANDS);
+    assert_complete::<crate::command::coding::CodingCommand>(COMMANDS);
     assert_complete::<Step>(COMMANDS);
     assert_complete::<crate::command::moves::MoveCommand>(COMMANDS);
     assert_complete::<crate::command::salvage::SalvageCommand>(COMMANDS);

@@ -167,7 +167,9 @@ impl Lab {
     fn loss(&mut self, evidence: Option<Evidence>) -> Option<Loss> {
         let plan = self.plan(1, 9, &[2, 3]).expect("a plan");
         let answers = Answers::from_iter(evidence.map(|it| (VOLUME, it)));
-        judge(&self.state, &plan, &answers, &self.closed).remove(&VOLUME).expect("is judged")
+        judge(&self.state, &plan, &Default::default(), &answers, &self.closed)
+            .remove(&VOLUME)
+            .expect("is judged")
     }
 
     fn verdict(&mut self, evidence: Option<Evidence>) -> Option<Verdict> {
@@ -330,7 +332,9 @@ fn a_copyset_that_was_rebuilt_after_the_restore_is_judged_as_usual() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(1, 0, &[2, 3, 4]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Answers::new(), &lab.closed).remove(&VOLUME).flatten();
+    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
+        .remove(&VOLUME)
+        .flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Lost));
 }
 
@@ -362,7 +366,9 @@ fn what_was_found_before_a_promotion_says_nothing_of_the_new_voter() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(4, 5, &[2, 3]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Answers::new(), &lab.closed).remove(&VOLUME).flatten();
+    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
+        .remove(&VOLUME)
+        .flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Unknown));
 }
 
@@ -383,8 +389,9 @@ fn without_a_survivor_all_chunks_are_lost() {
     let plan = lab.plan(4, 0, &[1, 2, 3]).expect("a plan");
     assert_eq!(plan[&COPYSET].restart.start, Start::Empty(ChunkserverId::new(4)));
 
-    let loss =
-        judge(&lab.state, &plan, &Answers::new(), &lab.closed)[&VOLUME].clone().expect("a loss");
+    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)[&VOLUME]
+        .clone()
+        .expect("a loss");
     assert_eq!(loss.verdict, Verdict::Lost);
     assert_eq!(lab.state.lost_ranges(lab.volume(), &loss), [LostRange { offset: 0, length: SIZE }]);
 }

@@ -132,6 +132,7 @@ impl Topology {
         }
 
         self.usage.take(&mut report);
+        self.shards.note_leader(copyset, report.coding.take());
         let ReplicaReport { members, learners, awaiting_snapshot, .. } = report;
 
         let counted = known.filter(|leader| leader.term == term).and_then(|leader| leader.copied);

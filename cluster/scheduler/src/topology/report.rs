@@ -2,6 +2,7 @@
 
 use super::HealthReport;
 use spline_types::LogPosition;
+use spline_types::coding::{CodingReport, HeldShard};
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
@@ -32,6 +33,8 @@ pub struct Heartbeat {
     pub unsound: Unsound,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
+    /// Its shards.
+    pub shards: Vec<HeldShard>,
     /// It was made after the metadata had this revision, in the present history.
     pub after_revision: u64,
     /// No earlier report of its process was answered.
@@ -131,6 +134,10 @@ pub struct ReplicaReport {
     pub learners: Vec<ReplicaId>,
     /// Stored bytes of each volume. Only from leaders.
     pub usage: Vec<(VolumeId, u64)>,
+    /// The coded bytes of those volumes in `usage` that have any.
+    pub coded: Vec<(VolumeId, u64)>,
+    /// Its shards and stripes, if it has ever had shards. Only from leaders.
+    pub coding: Option<CodingReport>,
     /// The version that `usage` changes; 0 if it is the whole.
     pub usage_from: u64,
     /// The version that results.

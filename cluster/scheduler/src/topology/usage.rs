@@ -4,6 +4,7 @@
 //! Otherwise the old figures stay, and the whole is wanted.
 
 use super::ReplicaReport;
+use spline_types::ordered::map_of;
 use spline_types::{CopysetId, TenantId, VolumeId};
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -13,6 +14,8 @@ use std::hash::Hash;
 pub(super) struct Usage {
     copysets: HashMap<CopysetId, Stored>,
     sums: Sums,
+    /// The coded bytes of each volume.
+    coded: HashMap<VolumeId, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -29,6 +32,8 @@ struct Stored {
     version: Option<(u64, u64)>,
     /// Sorted. A map would take twice the memory, and a large cluster has millions of pairs.
     pairs: Vec<(VolumeId, u64)>,
+    /// Likewise, the coded bytes.
+    coded: Vec<(VolumeId, u64)>,
 }
 
 impl Usage {
@@ -43,7 +48,18 @@ impl Usage {
         let is_whole = report.usage_from == 0;
         let fits = is_whole || stored.version == Some((report.term, report.usage_from));
         stored.version = fits.then_some((report.term, report.usage_to));
-        if !fits || (is_whole && pairs == stored.pairs) {
+        if !fits {
+            return;
+        }
+
+        if !(stored.coded.is_empty() && report.coded.is_empty()) {
+            let named = if is_whole { stored.coded.clone() } else { pairs.clone() };
+            let none = named.into_iter().map(|(volume, _)| (volume, 0));
+            for (volume, bytes) in map_of(none.chain(report.coded.drain(..))) {
+                count(&mut self.coded, volume, set(&mut stored.coded, volume, bytes), bytes);
+            }
+        }
+        if is_whole && pairs == stored.pairs {
             return;
         }
         if is_whole {
@@ -55,7 +71,7 @@ impl Usage {
             }
         }
         for (volume, bytes) in pairs {
-            self.sums.count(volume, stored.set(volume, bytes), bytes);
+            self.sums.count(volume, set(&mut stored.pairs, volume, bytes), bytes);
         }
     }
 
@@ -79,6 +95,14 @@ impl Usage {
         self.copysets.get(&copyset).map_or(&[], |stored| &stored.pairs)
     }
 
+    pub(super) fn coded_pairs(&self, copyset: CopysetId) -> &[(VolumeId, u64)] {
+        self.copysets.get(&copyset).map_or(&[], |stored| &stored.coded)
+    }
+
+    pub(super) fn coded_of_volume(&self, volume: VolumeId) -> u64 {
+        self.coded.get(&volume).copied().unwrap_or(0)
+    }
+
     pub(super) fn of_volume(&self, volume: VolumeId) -> u64 {
         self.sums.volumes.get(&volume).copied().unwrap_or(0)
     }
@@ -88,17 +112,15 @@ impl Usage {
     }
 }
 
-impl Stored {
-    /// Returns the bytes that the volume had.
-    fn set(&mut self, volume: VolumeId, bytes: u64) -> u64 {
-        match (self.pairs.binary_search_by_key(&volume, |pair| pair.0), bytes) {
-            (Ok(at), 0) => self.pairs.remove(at).1,
-            (Ok(at), _) => std::mem::replace(&mut self.pairs[at].1, bytes),
-            (Err(_), 0) => 0,
-            (Err(at), _) => {
-                self.pairs.insert(at, (volume, bytes));
-                0
-            }
+/// Changes a sorted list. Returns the bytes that the volume had.
+fn set(pairs: &mut Vec<(VolumeId, u64)>, volume: VolumeId, bytes: u64) -> u64 {
+    match (pairs.binary_search_by_key(&volume, |pair| pair.0), bytes) {
+        (Ok(at), 0) => pairs.remove(at).1,
+        (Ok(at), _) => std::mem::replace(&mut pairs[at].1, bytes),
+        (Err(_), 0) => 0,
+        (Err(at), _) => {
+            pairs.insert(at, (volume, bytes));
+            0
         }
     }
 }

@@ -84,8 +84,11 @@ fn simulated(state: &MetaState) -> Vec<Simulated> {
         for (copyset, chunks) in state.segments(volume.id).flat_map(|(_, segment)| segment.counts())
         {
             let bytes = u64::from(chunks * CHUNK_BYTES / 2);
-            usage[copyset.get() as usize - 1]
-                .push(pb::VolumeUsage { volume_id: volume.id.get(), bytes });
+            usage[copyset.get() as usize - 1].push(pb::VolumeUsage {
+                coded_bytes: 0,
+                volume_id: volume.id.get(),
+                bytes,
+            });
         }
     }
 

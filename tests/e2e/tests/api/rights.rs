@@ -27,6 +27,7 @@ list_metadata_servers viewer   403 GET /metadata-servers
 list_audit            admin    403 GET /audit
 list_pools            viewer   200 GET /pools
 create_pool           admin    403 PUT /pools/new {"class":"tape"}
+set_pool_code         admin    403 PUT /pools/default/code {"code":"off"}
 delete_pool           admin    403 DELETE /pools/new
 list_quotas           viewer   200 GET /quotas
 set_quota             admin    403 PUT /quotas/a%2F {"max_volumes":99}

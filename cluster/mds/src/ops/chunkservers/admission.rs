@@ -12,7 +12,9 @@ use spline_metadata::record::Chunkserver;
 use spline_metadata::record::salvage::{Progress, Stamp};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::replicas::banned;
-use spline_scheduler::topology::Topology;
+use spline_scheduler::topology::{ShardState, Topology};
+use spline_types::coding::ShardId;
+use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -164,6 +166,14 @@ fn old_copy(state: &MetaState, topology: &Topology, process: &Process, now: Inst
         };
         2 * row.replicas.iter().filter(is_sound).count() <= row.replicas.len()
     });
+    let needs_shard = state.shards_of(id).filter(|(copyset, row)| {
+        let state_of = |shard| topology.shard_state(state, *copyset, shard, now);
+        let is_away = |it: ShardId| it.chunkserver == id || state_of(it) != ShardState::Whole;
+        // Whatever else is lost, the copy may have fragments that still serve.
+        topology.may_have_stripes(*copyset, row, now)
+            && !row.shards.table.can_spare(is_away, |_| false)
+    });
+    let needs_it = set_of(needs_it.chain(needs_shard).map(|(copyset, _)| copyset));
 
     let cause = format!(
         "the directory of chunkserver {id} at {} is an old copy, and lacks writes that it has \
@@ -173,7 +183,7 @@ fn old_copy(state: &MetaState, topology: &Topology, process: &Process, now: Inst
     // To be filled again, it gives its id up. The original may only be restarting.
     let row = state.chunkserver(id).filter(|row| !row.gone);
     let original = row.and_then(|row| row.address.as_ref()).filter(|it| **it != process.address);
-    match (needs_it.count(), original) {
+    match (needs_it.len(), original) {
         (0, Some(original)) => Denial {
             verdict: "old_copy",
             reason: format!(

@@ -16,6 +16,7 @@ use spline_metadata::replicas::hosts::MAINTENANCE_MAX;
 use spline_scheduler::topology::{ServerState, Topology};
 use spline_scheduler::{Limits, View, leader_balance, removal_safety};
 use spline_types::ChunkserverId;
+use spline_types::coding::{HeldShard, ShardId};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -49,7 +50,9 @@ pub(crate) struct Disk {
     pub state: ServerState,
     /// Its replicas, including those that are being added.
     pub replicas: usize,
-    /// Their bytes.
+    /// Its shards, likewise.
+    pub shards: usize,
+    /// The bytes of both.
     pub bytes: u64,
     /// Copysets that it leads.
     pub leads: usize,
@@ -64,7 +67,8 @@ pub(crate) struct Disks {
     pub disks: Vec<Disk>,
     /// See [`View::is_complete`].
     pub is_complete: bool,
-    /// They may have a replica that becomes a member although no row says so.
+    /// They may have a replica that becomes a member, or a shard that is needed, although no row
+    /// says so.
     pub in_doubt: bool,
     /// See [`removal_safety::dependent`].
     pub dependent: usize,
@@ -94,12 +98,16 @@ impl Cluster {
             let disk = |id: &ChunkserverId| {
                 let held =
                     || state.copysets_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
+                let shards =
+                    || state.shards_of(*id).filter_map(|(copyset, _)| view.copyset(copyset));
+                let bytes = held().map(|it| it.bytes).chain(shards().map(|it| it.shards.bytes));
                 Some(Disk {
                     row: state.chunkserver(*id)?.clone(),
                     host: view.servers.get(id)?.host.clone(),
                     state: view.servers.get(id)?.state,
                     replicas: held().count(),
-                    bytes: held().map(|copyset| copyset.bytes).fold(0, u64::saturating_add),
+                    shards: shards().count(),
+                    bytes: bytes.fold(0, u64::saturating_add),
                     leads: held().filter(|copyset| copyset.leader == Some(*id)).count(),
                     maintenance: state.chunkserver(*id)?.maintenance_left(now_ms),
                 })
@@ -117,7 +125,9 @@ impl Cluster {
                 is_complete: view.is_complete,
                 in_doubt: !view.is_complete
                     || ids.iter().any(|id| {
-                        may_yet_vote(state, &self.context.topology(), *id, Instant::now())
+                        let (topology, now) = (self.context.topology(), Instant::now());
+                        may_yet_vote(state, &topology, *id, now)
+                            || has_old_shard(state, &topology, *id, now)
                     }),
                 dependent: removal_safety::dependent(&view, &ids, within),
                 obstacles: self.plans.memory().obstacles.clone(),
@@ -157,7 +167,7 @@ impl Cluster {
         }
         if action == DiskAction::Forget
             && before.in_doubt
-            && before.disks.iter().all(|disk| disk.replicas == 0)
+            && before.disks.iter().all(|disk| disk.replicas + disk.shards == 0)
         {
             return Err(Refusal::precondition(format!(
                 "not all copysets have confirmed that they need no replica there: try again when \
@@ -249,6 +259,15 @@ fn may_yet_vote(state: &MetaState, topology: &Topology, id: ChunkserverId, now: 
                 .is_some_and(|row| !row.holders().any(|holder| holder == held.replica))
                 && learners.is_none_or(|learners| learners.contains(&held.replica))
         })
+}
+
+/// Whether a chunkserver has a shard that its row has left, but the log of some member may name.
+fn has_old_shard(state: &MetaState, topology: &Topology, id: ChunkserverId, now: Instant) -> bool {
+    let is_old = |held: &HeldShard| {
+        let shard = ShardId { chunkserver: id, number: held.number };
+        state.copyset(held.copyset).is_some_and(|row| row.shards.all().all(|it| it != shard))
+    };
+    topology.is_up(id, now) && topology.held_shards(id).iter().any(is_old)
 }
 
 fn commands(

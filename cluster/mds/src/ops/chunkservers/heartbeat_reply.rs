@@ -10,6 +10,7 @@ use spline_metadata::MetaState;
 use spline_metadata::record::salvage::SalvageOrder;
 use spline_metadata::record::{Change, Copyset, is_majority};
 use spline_scheduler::topology::Topology;
+use spline_types::coding::CodingOrders;
 use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, TenantId, VolumeId};
 use std::collections::BTreeMap;
@@ -41,6 +42,8 @@ pub(crate) struct Digests {
     pub book: u64,
     /// Of its assignments.
     pub assignments: u64,
+    /// Of its orders about coding.
+    pub coding: u64,
 }
 
 /// A change of members that a copyset's leader must make.
@@ -104,7 +107,11 @@ pub(crate) struct Orders {
     pub is_demoted: bool,
     /// The check of its disk that it should make.
     pub scrub: Option<Check>,
-    /// Identify `book` and `assignments`. A list is empty if the chunkserver has it already.
+    /// How its copysets code, and the shards that it should hold.
+    pub coding: CodingOrders,
+    /// The chunkserver has `coding` already.
+    pub knows_coding: bool,
+    /// Identify `book`, `assignments` and `coding`. A list is empty if the chunkserver has it already.
     pub digests: Digests,
     /// Copysets whose usage its next report must have whole.
     pub usage_wanted: Vec<CopysetId>,
@@ -127,6 +134,7 @@ pub(crate) fn orders(
     let mut orders = Orders {
         interval: config.heartbeat,
         book: book(state),
+        coding: super::coding_orders::orders(state, topology, id, now),
         is_demoted: topology.demotion(id, now).is_some(),
         full_tenants: (state.tenants().iter())
             .filter(|row| topology.is_tenant_full(row))
@@ -210,7 +218,9 @@ pub(crate) fn orders(
     orders.digests = Digests {
         book: unless_known(&mut orders.book, has.book),
         assignments: unless_known(&mut orders.assignments, has.assignments),
+        coding: digest_of(&orders.coding),
     };
+    orders.knows_coding = orders.digests.coding == has.coding;
     orders
 }
 
@@ -225,9 +235,12 @@ pub(crate) fn is_freeing(
 ) -> bool {
     let Some(fill) = topology.fill(id, now) else { return false };
     let has_stale_data = !orders.removed.is_empty()
+        || !orders.coding.removed.is_empty()
         || (topology.held(id))
             .any(|(copyset, held)| held.transfer.held > 0 || topology.awaits_snapshot(copyset, id));
     let present = state.copysets_of(id).map(|(copyset, _)| topology.bytes_of(copyset));
+    let present =
+        present.chain(state.shards_of(id).map(|(copyset, _)| topology.shard_bytes_of(copyset)));
     has_stale_data && present.fold(0, u64::saturating_add) < fill.limit.min(fill.used)
 }
 
@@ -269,11 +282,15 @@ pub(crate) fn next_step(
 /// Returns the digest of a list, and empties the list if that is the known one. If another build
 /// hashes otherwise, it is sent once more.
 fn unless_known<T: Hash>(list: &mut Vec<T>, known: u64) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    list.hash(&mut hasher);
-    let digest = hasher.finish().max(1);
+    let digest = digest_of(list);
     if digest == known {
         list.clear();
     }
     digest
+}
+
+fn digest_of(content: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    content.hash(&mut hasher);
+    hasher.finish().max(1)
 }

@@ -176,7 +176,7 @@ impl Cluster {
         Ok(true)
     }
 
-    async fn pool(&self, name: &PoolName) -> Result<Space, Refusal> {
+    pub(super) async fn pool(&self, name: &PoolName) -> Result<Space, Refusal> {
         let found = self.pools().await?.into_iter().find(|space| space.pool.name == *name);
         found.ok_or_else(|| Refusal::not_found(format!("the pool was removed: pool={name}")))
     }

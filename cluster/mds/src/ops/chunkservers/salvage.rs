@@ -1,18 +1,21 @@
 //! A salvage: copysets that have lost their quorum restart from their last replica, or empty.
+//! Those with too few shards get empty ones.
 //!
 //! Called by [`crate::service`]. The steps are logged in this order, and each may be repeated: the
-//! ban, the return of layers, the losses of volumes, the restart of the copysets. Must never know:
+//! ban, the return of layers, the losses of volumes, the restart of the copysets, the write-off of
+//! shards. Must never know:
 //! generated types.
 
 use super::Cluster;
 use spline_metadata::MetaState;
+use spline_metadata::command::coding::CodingCommand;
 use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
 use spline_metadata::command::{Command, Members};
 use spline_metadata::record::Volume;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::closed_sessions::{ClosedEvidence, LogNeeds};
-use spline_scheduler::salvage_plan::{Plan, Planner, TERM_STEP};
+use spline_scheduler::salvage_plan::{LostStripes, Plan, Planner, TERM_STEP};
 use spline_scheduler::salvage_verdicts::{self, Answers, Evidence};
 use spline_scheduler::topology::{ReplicaReport, Topology};
 use spline_types::ordered::{map_of, set_of};
@@ -57,10 +60,14 @@ struct Judgement {
 /// What a salvage has done, or would do.
 #[derive(Debug, Default)]
 pub(crate) struct Salvaged {
-    /// Copysets without a quorum.
+    /// Copysets without a quorum, or with too few shards.
     pub copysets: usize,
     /// Those of them without a replica.
     pub empty_copysets: usize,
+    /// Those with too few shards.
+    pub without_shards: usize,
+    /// Those that have a quorum.
+    pub with_quorum: usize,
     /// The volumes with data there.
     pub volumes: Vec<JudgedVolume>,
 }
@@ -100,8 +107,8 @@ impl Cluster {
         };
         self.context.meta_log.read(check).await??;
 
-        let planned = self.plan(lost)?;
-        if planned.is_empty() {
+        let (planned, stripes) = self.plan(lost)?;
+        if planned.is_empty() && stripes.is_empty() {
             return Ok(Salvaged::default());
         }
         if is_confirmed {
@@ -110,8 +117,8 @@ impl Cluster {
         }
 
         self.wait_for_survivors(&planned).await?;
-        let plan = self.plan(lost)?;
-        let judgement = self.inquire(&plan).await;
+        let (plan, stripes) = self.plan(lost)?;
+        let judgement = self.inquire(&plan, &stripes).await;
         self.evidence.lock().inquiry = None;
         let Judgement { salvaged, losses, flattens } = judgement?;
 
@@ -121,8 +128,21 @@ impl Cluster {
             }
             self.record_losses(losses).await?;
             self.log(SalvageCommand::Restart(plan.values().map(|it| it.restart).collect())).await?;
+            if !stripes.is_empty() {
+                tracing::warn!(copysets = stripes.len(), "lost shards are replaced by empty ones");
+                let lost = stripes.into_iter().map(|(id, it)| (id, it.shards)).collect();
+                self.context
+                    .meta_log
+                    .propose(Command::Coding(CodingCommand::WriteOff(lost)))
+                    .await?;
+            }
             self.context.metrics.operator("salvage");
-            tracing::warn!(copysets = plan.len(), "copysets are salvaged, with one replica each");
+            if !plan.is_empty() {
+                tracing::warn!(
+                    copysets = plan.len(),
+                    "copysets are salvaged, with one replica each"
+                );
+            }
         }
         Ok(salvaged)
     }
@@ -189,11 +209,12 @@ impl Cluster {
         Ok(())
     }
 
-    fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<Plan, Refusal> {
+    fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<(Plan, LostStripes), Refusal> {
         self.context.meta_log.peek(|state| {
             let (topology, evidence) = (self.context.topology(), self.evidence.lock());
             let (completeness, now) = (&evidence.completeness, Instant::now());
-            Planner { state, topology: &topology, completeness, lost, now }.plan()
+            let planner = Planner { state, topology: &topology, completeness, lost, now };
+            Ok((planner.plan()?, planner.lost_stripes()))
         })
     }
 
@@ -225,7 +246,7 @@ impl Cluster {
 
     /// Collects the evidence of open sessions, also of those that begin meanwhile, and judges. One
     /// that is silent for a lease gives none.
-    async fn inquire(&self, plan: &Plan) -> Result<Judgement, Refusal> {
+    async fn inquire(&self, plan: &Plan, stripes: &LostStripes) -> Result<Judgement, Refusal> {
         let sessions = self.context.meta_log.peek(|state| salvage_verdicts::sessions(state, plan));
         let survivors = (plan.iter())
             .filter(|(_, it)| matches!(it.restart.start, Start::Survivor(_)))
@@ -240,7 +261,7 @@ impl Cluster {
         let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
         let judge = |state: &MetaState| {
             let is_over = Instant::now() >= give_up_at || !self.awaits_evidence(state);
-            is_over.then(|| self.judge(state, plan))
+            is_over.then(|| self.judge(state, plan, stripes))
         };
         loop {
             if let Some(judgement) = self.context.meta_log.read(judge).await? {
@@ -262,16 +283,16 @@ impl Cluster {
         open.iter().any(|volume| !leases.left(volume.id, volume.epoch, now).is_zero())
     }
 
-    fn judge(&self, state: &MetaState, plan: &Plan) -> Judgement {
+    fn judge(&self, state: &MetaState, plan: &Plan, stripes: &LostStripes) -> Judgement {
         let losses = {
             let evidence = self.evidence.lock();
-            salvage_verdicts::judge(state, plan, &evidence.answers, &evidence.closed)
+            salvage_verdicts::judge(state, plan, stripes, &evidence.answers, &evidence.closed)
         };
         let flattens = match state.level() >= Level::SPACE {
             true => salvage_verdicts::doubted_flattens(state, plan),
             false => Vec::new(),
         };
-        Judgement { salvaged: summary(state, plan, &losses), losses, flattens }
+        Judgement { salvaged: summary(state, plan, stripes, &losses), losses, flattens }
     }
 
     async fn record_losses(&self, losses: BTreeMap<VolumeId, Option<Loss>>) -> Result<(), Refusal> {
@@ -310,7 +331,12 @@ pub(super) fn missed_deletions(
     (!volumes.is_empty()).then_some(Command::Salvage(SalvageCommand::Reclaim { copyset, volumes }))
 }
 
-fn summary(state: &MetaState, plan: &Plan, losses: &BTreeMap<VolumeId, Option<Loss>>) -> Salvaged {
+fn summary(
+    state: &MetaState,
+    plan: &Plan,
+    stripes: &LostStripes,
+    losses: &BTreeMap<VolumeId, Option<Loss>>,
+) -> Salvaged {
     let judged = |(id, loss): (&VolumeId, &Option<Loss>)| {
         let volume = state.owner(*id)?;
         let ranges: Vec<LostRange> =
@@ -331,5 +357,12 @@ fn summary(state: &MetaState, plan: &Plan, losses: &BTreeMap<VolumeId, Option<Lo
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
 
     let empty = plan.values().filter(|it| matches!(it.restart.start, Start::Empty(_)));
-    Salvaged { copysets: plan.len(), empty_copysets: empty.count(), volumes }
+    let with_quorum = stripes.keys().filter(|id| !plan.contains_key(id)).count();
+    Salvaged {
+        copysets: plan.len() + with_quorum,
+        empty_copysets: empty.count(),
+        without_shards: stripes.len(),
+        with_quorum,
+        volumes,
+    }
 }

@@ -6,6 +6,7 @@ use super::Cluster;
 use crate::ops::file_systems;
 use futures_util::future::join_all;
 use spline_metadata::MetaState;
+use spline_metadata::command::coding::CodingCommand;
 use spline_metadata::command::pools::PoolCommand;
 use spline_metadata::command::replicas::{Decision, Observation};
 use spline_metadata::command::{Command, Members};
@@ -121,6 +122,7 @@ const fn method(operator: &Operator) -> &'static str {
     match operator {
         Operator::Change { reason: Reason::Repair, .. } => "replace",
         Operator::Change { reason, .. } => reason.name(),
+        Operator::Shards { .. } => "shards",
         Operator::Cancel(..) => "abort",
         Operator::Create(_) | Operator::NextFounder(_) => "create",
         Operator::Transfer { .. } => "transfer",
@@ -132,6 +134,9 @@ const fn method(operator: &Operator) -> &'static str {
 fn command(pool: PoolId, operator: &Operator, view: &View) -> Option<Command> {
     let decision = match operator.clone() {
         Operator::Transfer { .. } => return None,
+        Operator::Shards { copyset, change, .. } => {
+            return Some(Command::Coding(CodingCommand::Order(copyset, change)));
+        }
         Operator::Change { copyset, add, remove, .. } if !view.is_managed => {
             return Some(Command::StartReplace { copyset, add: *add.first()?, remove: remove? });
         }

@@ -320,7 +320,9 @@ fn pool_levels(space: &Space) -> PoolLevels {
         ("trash", space.trash),
         ("garbage", space.garbage),
         ("transfers", space.transfers),
-        ("spare", space.usable.saturating_sub(space.limit)),
+        ("spare", space.spare),
+        ("coded", space.coded),
+        ("saved", space.saved),
     ];
     PoolLevels { name: space.pool.name.to_string(), bytes, full_in: space.full_in }
 }

@@ -2,19 +2,22 @@
 //! status are made.
 //!
 //! Called by [`crate::ops::chunkservers`]. Has no side effects, and makes no texts unless they are
-//! asked for. `shortage` finds the missing replicas that have no room.
+//! asked for. `shortage` finds the missing replicas that have no room, and `shards` judges
+//! shards.
 
+mod shards;
 mod shortage;
 
 use super::Scene;
 use super::rebuild_estimate::Goal;
 use crate::condition::causes::Source;
+use shards::ShardHealth;
 use shortage::Shortage;
 use spline_metadata::record::{Copyset, is_majority};
 use spline_scheduler::cluster_view::server_state;
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::salvage_plan::TERM_STEP;
-use spline_scheduler::topology::ServerState;
+use spline_scheduler::topology::{ServerState, ShardState};
 use spline_types::{ChunkserverId, CopysetId, Level, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -81,7 +84,7 @@ pub(crate) struct Health {
     pub pool: PoolId,
     /// `healthy` (a leader, and every member takes part and keeps up), `degraded` (a leader and a
     /// majority, but not that) or `unavailable` (no leader or no majority, whatever a leader has
-    /// reported).
+    /// reported). Missing shards count like missing members.
     pub state: &'static str,
     /// The chunkservers of its members.
     pub members: Vec<ChunkserverId>,
@@ -91,6 +94,8 @@ pub(crate) struct Health {
     pub term: u64,
     /// A member has not yet shown this metadata server that it keeps up.
     pub is_unproven: bool,
+    /// Its shards.
+    pub shards: ShardHealth,
     /// Whether guests' requests to this copyset wait. They do not while a leader hands over to
     /// another one, which takes one round trip.
     pub(super) waits: bool,
@@ -128,7 +133,9 @@ impl Health {
         } else {
             members.len()
         };
-        let state = match (is_led && has_majority, troubles.is_empty() && living == wanted) {
+        let shards = ShardHealth::of(scene, id, copyset);
+        let is_whole = troubles.is_empty() && living == wanted && shards.troubles.is_empty();
+        let state = match (is_led && has_majority && !shards.waits(), is_whole) {
             (false, _) => "unavailable",
             (true, true) => "healthy",
             (true, false) => "degraded",
@@ -146,6 +153,7 @@ impl Health {
             id,
             pool: copyset.pool,
             state,
+            shards,
             is_unproven: members.iter().any(|member| topology.may_lag(id, *member)),
             members,
             leader,
@@ -170,6 +178,7 @@ impl Health {
         if self.members.len() < self.wanted {
             wrong.push(format!("it has {} of {} members", self.members.len(), self.wanted));
         }
+        wrong.extend(self.shards.reason());
         wrong.join("; ")
     }
 
@@ -216,6 +225,8 @@ fn trouble(
 pub(crate) struct Share {
     /// Copysets of which it is a member.
     pub replicas: u32,
+    /// Its shards.
+    pub shards: u32,
     /// Copysets that it leads.
     pub leads: u32,
     /// Its members that have not caught up.
@@ -229,7 +240,7 @@ pub(crate) struct Survey {
     pub copysets: Vec<Health>,
     /// The space of each pool.
     pub pools: Vec<Space>,
-    /// The chunkservers that have members.
+    /// The chunkservers that have members or shards.
     pub shares: BTreeMap<ChunkserverId, Share>,
     /// Bytes that are still to be copied.
     pub left: BTreeMap<Goal, u64>,
@@ -267,6 +278,7 @@ impl Survey {
         survey.shortage = Shortage::of(scene, &copysets, &hosts);
         for (health, (_, copyset)) in copysets.iter().zip(scene.state.copysets()) {
             survey.count_copies(scene, health, copyset);
+            survey.count_shard_copies(scene, health, copyset);
         }
 
         let settings = scene.config.scheduling();
@@ -279,10 +291,13 @@ impl Survey {
         self.copysets.iter().filter(|health| is_so(health)).count()
     }
 
-    /// Whether a copyset without a quorum has a member on one of these chunkservers.
+    /// Whether a copyset without a quorum has a member on one of these chunkservers, or one with too
+    /// few shards a shard.
     pub(super) fn needs(&self, disks: &[ChunkserverId]) -> bool {
         let mut stuck = self.copysets.iter().filter(|it| !is_majority(it.living, it.members.len()));
+        let unreadable = self.copysets.iter().filter(|health| health.shards.waits());
         stuck.any(|health| health.members.iter().any(|id| disks.contains(id)))
+            || unreadable.flat_map(|health| health.shards.absent()).any(|id| disks.contains(&id))
     }
 
     /// The members that take no part in the copysets that are so. Empty if one of those copysets
@@ -316,6 +331,9 @@ impl Survey {
             share.replicas += 1;
             share.leads += u32::from(health.leader == Some(*member));
         }
+        for disk in &health.shards.disks {
+            self.shares.entry(*disk).or_default().shards += 1;
+        }
         for (member, trouble) in &health.troubles {
             self.troubled.entry(*trouble).or_default().insert(*member);
             let lags =
@@ -348,6 +366,25 @@ impl Survey {
             self.crowded_pool = health.pool;
             self.crowded.insert(hosts[at].to_owned());
         }
+    }
+
+    fn count_shard_copies(&mut self, scene: &Scene, health: &Health, copyset: &Copyset) {
+        let mut count = |goal| {
+            let left = self.left.entry(goal).or_default();
+            *left = left.saturating_add(scene.topology.shard_bytes_of(health.id));
+        };
+        let targets = copyset.shards.change.unwrap_or_default().targets;
+        for (&id, target) in health.shards.disks.iter().zip(targets) {
+            let trouble = health.shards.troubles.iter().find(|(on, _)| *on == id).map(|it| it.1);
+            if scene.state.chunkserver(id).is_some_and(|server| server.draining) {
+                count(Goal::Drain(id));
+            } else if !health.shards.waits()
+                && trouble.is_some_and(|it| it == ShardState::Lost || target.is_some())
+            {
+                count(Goal::Rebuild);
+            }
+        }
+        self.changing += usize::from(copyset.shards.change.is_some());
     }
 
     fn count_copies(&mut self, scene: &Scene, health: &Health, copyset: &Copyset) {

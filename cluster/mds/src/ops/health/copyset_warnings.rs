@@ -38,7 +38,8 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
              quorum"
         );
         // Restored metadata first needs `mds accept-loss`, which its own warning names.
-        let hint = if scene.state.is_recovering() { String::new() } else { salvage_hint(survey) };
+        let hint =
+            if scene.state.is_recovering() { String::new() } else { salvage_hint(scene, survey) };
         let warning =
             condition.warn(Writes::Wait, Kind::Unavailable, format!("{effect}: {remedy}{hint}"));
         // A copyset that waits although it has a majority has another problem.
@@ -50,11 +51,15 @@ pub(super) fn warn_of_writes(condition: &mut Condition, scene: &Scene, survey: &
 
 /// The next step if the chunkservers for which copysets wait never come back. Without `--yes` that
 /// command changes nothing.
-pub(super) fn salvage_hint(survey: &Survey) -> String {
+pub(super) fn salvage_hint(scene: &Scene, survey: &Survey) -> String {
     let waiting = survey.copysets.iter().filter(|health| health.waits);
     let stuck = waiting.filter(|health| !is_majority(health.living, health.members.len()));
     let absent = stuck.flat_map(|health| &health.troubles).filter(|(_, it)| it.is_absence());
-    match set_of(absent.map(|(id, _)| id)) {
+    let unreadable = survey.copysets.iter().filter(|health| health.shards.waits());
+    let shards = unreadable.flat_map(|health| health.shards.absent());
+    // A shard that is lost on a running disk needs no name, and that disk must not be banned.
+    let shards = shards.filter(|id| !scene.topology.can_store(*id, scene.now));
+    match set_of(absent.map(|(id, _)| *id).chain(shards)) {
         ids if ids.is_empty() || ids.len() > NAMED_MAX => String::new(),
         ids => {
             let ids = String::from_iter(ids.iter().map(|id| format!(" {id}")));
@@ -273,7 +278,9 @@ pub(super) fn warn_of_places(condition: &mut Condition, scene: &Scene, survey: &
         if survey.lacks_only_lost_disks() {
             warning.explains([Source::Replacement], obstacle.clone(), String::new());
         } else {
-            let absent = survey.absent_in(|health| health.living < health.members.len());
+            let mut absent = survey.absent_in(|health| health.living < health.members.len());
+            let shards = survey.copysets.iter().flat_map(|health| health.shards.absent());
+            absent.extend(shards.map(Source::Disk));
             warning.follows_from(absent, obstacle.clone());
         }
     }

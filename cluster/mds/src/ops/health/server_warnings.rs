@@ -72,7 +72,7 @@ fn warn_of_down(condition: &mut Condition, scene: &Scene, survey: &Survey) {
         let warning = condition.warn_about(Kind::Down, names(&ids), format!("{problem}: {step}"));
         if survey.needs(&Vec::from_iter(ids.iter().copied())) {
             step += "; do not empty or replace a disk";
-            step.extend((!scene.state.is_recovering()).then(|| salvage_hint(survey)));
+            step.extend((!scene.state.is_recovering()).then(|| salvage_hint(scene, survey)));
         }
         let sources = || ids.iter().copied().map(Source::Disk);
         warning.explains(sources(), problem.clone(), step).follows_from(sources(), problem);

@@ -4,7 +4,7 @@
 //! of themselves.
 
 use super::Scene;
-use super::copyset_survey::Survey;
+use super::copyset_survey::{Health, Survey};
 use super::phrases::{LINES_MAX, names, span};
 use crate::condition::Kind;
 use crate::condition::causes::Source;
@@ -53,7 +53,17 @@ fn missing_quorum(scene: &Scene, wait: &VolumeWait) -> Vec<Source> {
     let members = row.map(|row| row.servers()).unwrap_or_default();
     let down = members.iter().copied().filter(|id| !scene.topology.is_up(*id, scene.now));
     let down = Vec::from_iter(down.map(Source::Disk));
-    if 2 * down.len() >= members.len() { down } else { Vec::new() }
+    if 2 * down.len() >= members.len() {
+        down
+    } else {
+        missing_shards(scene, wait).into_iter().map(Source::Disk).collect()
+    }
+}
+
+/// Likewise the disks whose shards do not answer, if too few others do.
+fn missing_shards(scene: &Scene, wait: &VolumeWait) -> Vec<ChunkserverId> {
+    let health = wait.copyset.and_then(|id| Some(Health::of(scene, id, scene.state.copyset(id)?)));
+    health.iter().filter(|it| it.shards.waits()).flat_map(|it| it.shards.absent()).collect()
 }
 
 /// Warns about the volumes that gateways do not open again for their guests.
@@ -102,12 +112,16 @@ fn reason(scene: &Scene, from: &GatewayReport, wait: &VolumeWait) -> String {
         (those(&|id| topology.hangs_for(id, now).is_some()), those(&|id| !topology.is_up(id, now)));
     let slow = those(&|id| is_slow(scene, id) && !down.contains(&id) && !hanging.contains(&id));
 
+    let shards = set_of(missing_shards(scene, wait));
     match wait.silent.filter(|id| topology.is_up(*id, now) && !hanging.contains(id)) {
         _ if 2 * (hanging.len() + down.len()) >= members.len() && !hanging.is_empty() => {
             format!("for copyset {copyset}, as the disk hangs on {}: see below", names(&hanging))
         }
         _ if 2 * down.len() >= members.len() && !down.is_empty() => {
             format!("for copyset {copyset}, which needs {}: see below", names(&down))
+        }
+        _ if !shards.is_empty() => {
+            format!("for copyset {copyset}, which needs a shard on {}: see below", names(&shards))
         }
         Some(id) if wait.is_unreached => {
             format!(

@@ -4,7 +4,8 @@ use super::Scene;
 use super::copyset_survey::{Health, PAUSE_PER_COPYSET};
 use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
-use spline_types::CopysetId;
+use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
+use spline_types::{CopysetId, VolumeId};
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ pub(crate) enum VolumeHealth {
     Healthy,
     /// This metadata server has not heard from all chunkservers yet.
     Unknown,
-    /// Some data has fewer replicas than it should.
+    /// Some data has fewer replicas or shards than it should.
     Degraded,
-    /// Some data has only one.
+    /// Some data survives no further loss.
     LastReplica,
     /// Some data can be neither read nor written.
     Unavailable,
@@ -54,28 +55,66 @@ impl VolumeHealth {
             (false, _) => Self::Healthy,
         }
     }
+
+    /// That of the coded data in a copyset.
+    fn of_coded(Health { shards, .. }: &Health, scene: &Scene) -> Self {
+        let is_unheard = |id| scene.topology.last_report(id).is_none();
+        match shards.whole() {
+            SHARDS => Self::Healthy,
+            _ if scene.topology.is_starting(scene.now) && shards.absent().any(is_unheard) => {
+                Self::Unknown
+            }
+            _ if shards.waits() => Self::Unavailable,
+            ..=DATA_FRAGMENTS => Self::LastReplica,
+            _ => Self::Degraded,
+        }
+    }
 }
 
 /// Judges volumes at one moment, without the reports, so that heartbeats go on meanwhile.
 pub(crate) struct VolumeSurvey {
     /// Only the copysets that are not healthy.
     copysets: HashMap<CopysetId, VolumeHealth>,
+    /// Only the volumes whose coded data is not healthy.
+    coded: HashMap<VolumeId, VolumeHealth>,
 }
 
 impl VolumeSurvey {
     /// `copysets` are all of the cluster.
     pub(crate) fn of(scene: &Scene, copysets: impl Iterator<Item = impl Borrow<Health>>) -> Self {
-        let all = copysets.map(|it| (it.borrow().id, VolumeHealth::of(it.borrow(), scene)));
-        Self { copysets: all.filter(|(_, health)| *health != VolumeHealth::Healthy).collect() }
+        let mut survey = Self { copysets: HashMap::new(), coded: HashMap::new() };
+        for copyset in copysets {
+            let copyset = copyset.borrow();
+            let mut health = VolumeHealth::of(copyset, scene);
+            let of_coded = VolumeHealth::of_coded(copyset, scene);
+            if of_coded != VolumeHealth::Healthy {
+                match scene.topology.coded_volumes(copyset.id, scene.now) {
+                    Some(volumes) => volumes.into_iter().for_each(|volume| {
+                        let worst = survey.coded.entry(volume).or_default();
+                        *worst = of_coded.max(*worst);
+                    }),
+                    None => health = health.max(of_coded),
+                }
+            }
+            survey
+                .copysets
+                .extend((health != VolumeHealth::Healthy).then_some((copyset.id, health)));
+        }
+        survey
+    }
+
+    fn is_all_healthy(&self) -> bool {
+        self.copysets.is_empty() && self.coded.is_empty()
     }
 
     /// A clone also has the health of its layers.
     pub(crate) fn health(&self, state: &MetaState, volume: &Volume) -> VolumeHealth {
-        if self.copysets.is_empty() {
+        if self.is_all_healthy() {
             return VolumeHealth::Healthy;
         }
         let all = state.copysets_read_by(volume).filter_map(|id| self.copysets.get(&id));
-        all.max().copied().unwrap_or_default()
+        let owners = state.layers(volume).map(|layer| layer.id.volume).chain([volume.id]);
+        all.chain(owners.filter_map(|id| self.coded.get(&id))).max().copied().unwrap_or_default()
     }
 
     /// The higher, the more a volume needs an operator. A loss that is not accepted comes first.
@@ -87,7 +126,7 @@ impl VolumeSurvey {
     /// How many volumes have each health, by its name.
     pub(crate) fn count(&self, state: &MetaState) -> Vec<(&'static str, usize)> {
         let mut counts = [0; VolumeHealth::ALL.len()];
-        if self.copysets.is_empty() {
+        if self.is_all_healthy() {
             counts[VolumeHealth::Healthy as usize] = state.volume_count();
         } else {
             state.volumes().for_each(|volume| counts[self.health(state, volume) as usize] += 1);

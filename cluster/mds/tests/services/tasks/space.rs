@@ -13,7 +13,7 @@ impl Lab {
     /// Reports that the disk uses so much, all of it for volume `a`.
     async fn fill(&mut self, bytes: u64) {
         let volume_id = self.base.get("a").await.unwrap().id;
-        let usage = vec![pb::VolumeUsage { volume_id, bytes }];
+        let usage = vec![pb::VolumeUsage { coded_bytes: 0, volume_id, bytes }];
         let heartbeat = pb::HeartbeatRequest {
             newest_level: Level::newest().get(),
             capacity_bytes: 100 * GIB,

@@ -7,7 +7,7 @@ const IDLE: Duration = Duration::from_secs(3);
 
 /// Reports that the disk uses so much, of which `held` is for the volume with the id `copy`.
 async fn fill_beside_copy(lab: &mut Lab, used_bytes: u64, copy: u64, held: u64) {
-    let usage = vec![pb::VolumeUsage { volume_id: copy, bytes: held }];
+    let usage = vec![pb::VolumeUsage { coded_bytes: 0, volume_id: copy, bytes: held }];
     let heartbeat = pb::HeartbeatRequest {
         newest_level: Level::newest().get(),
         capacity_bytes: 100 * GIB,
