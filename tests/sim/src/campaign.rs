@@ -3,8 +3,8 @@
 
 use crate::coverage;
 use crate::plan::{
-    FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_SMALL_DISK_SEED, FIRST_TENANT_SEED,
-    FIRST_TIER_SEED,
+    FIRST_CODING_SEED, FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_SMALL_DISK_SEED,
+    FIRST_TENANT_SEED, FIRST_TIER_SEED,
 };
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 /// Of so many seeds of a mixed campaign, one is from each range that has a subject of its own.
 /// No plan depends on this factor.
 const MIXED_SEEDS: u64 = 7;
+/// Of those that are left, one of so many has erasure coding.
+const CODING_SEEDS: u64 = 2 * MIXED_SEEDS;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
                                glibc.malloc.mmap_threshold=0x40000000:\
@@ -51,6 +53,7 @@ impl Campaign {
             2 if self.mixes => FIRST_TENANT_SEED + seed,
             3 if self.mixes => FIRST_MIRROR_SEED + seed,
             4 if self.mixes => FIRST_SMALL_DISK_SEED + seed,
+            5 if self.mixes && seed % CODING_SEEDS == 5 => FIRST_CODING_SEED + seed / CODING_SEEDS,
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -77,6 +80,9 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
+        if self.seeds.start >= FIRST_CODING_SEED {
+            return coverage::required_of_coding().collect();
+        }
         if self.seeds.start >= FIRST_SMALL_DISK_SEED {
             return coverage::required_of_small_disks().collect();
         }
@@ -91,6 +97,7 @@ impl Campaign {
             coverage::required_of_tenants()
                 .chain(coverage::required_of_mirrors())
                 .chain(coverage::required_of_small_disks())
+                .chain(coverage::required_of_coding())
                 .filter(|_| self.mixes),
         );
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {

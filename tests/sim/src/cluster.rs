@@ -103,6 +103,8 @@ pub(crate) struct Cluster {
     victims: Vec<HostId>,
     /// The level that the operator has last seen.
     pub(crate) level: Cell<u32>,
+    /// A salvage has given up shards.
+    pub(crate) has_lost_stripes: Cell<bool>,
     /// Since when there are no more faults.
     pub(crate) calm_since: Cell<Option<Duration>>,
     pub(crate) ownership: Ownership,
@@ -292,8 +294,9 @@ impl Cluster {
             |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
         let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
         let level = Cell::new(plan.level);
-        let (calm_since, ownership) = Default::default();
-        let cluster = Rc::new(Self { plan, nodes, victims, level, calm_since, ownership });
+        let (has_lost_stripes, calm_since, ownership) = Default::default();
+        let cluster =
+            Rc::new(Self { plan, nodes, victims, level, has_lost_stripes, calm_since, ownership });
 
         for node in
             cluster.nodes.iter().filter(|it| !matches!(it.role, Role::Gateway | Role::Mount))
@@ -473,6 +476,7 @@ impl Cluster {
             second_follower_wait_ms: self.plan.second_follower_wait_ms,
             direct_entries: direct.unwrap_or_default(),
             scrub_rate: "0".into(),
+            codes_without_gain: self.plan.small_disks.is_none(),
             ..Default::default()
         }
     }

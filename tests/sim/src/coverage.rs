@@ -238,6 +238,34 @@ const OF_SMALL_DISKS: &[&str] = &[
     "refusal.program",
 ];
 
+/// As [`PATHS`], of erasure coding.
+const CODING_PATHS: &[(&str, &str)] = &[
+    ("path.stripe", "spline_chunkserver_stripes_made_total"),
+    ("path.coded_read", "spline_chunkserver_coded_reads_total"),
+    ("path.degraded_read", "spline_chunkserver_degraded_reads_total"),
+    ("path.filled_bytes", "spline_chunkserver_filled_bytes_total"),
+    ("path.overwrite_wait", "spline_chunkserver_overwrite_waits_total"),
+    ("path.repaired_fragment", "spline_chunkserver_fragments_repaired_total"),
+    ("path.deleted_fragment", "spline_chunkserver_fragments_deleted_total"),
+    ("path.moved_shard_bytes", "spline_chunkserver_shard_moved_bytes_total"),
+];
+/// As [`OWN`], in runs with erasure coding.
+const OF_CODING: &[&str] = &[
+    "check.finished_stripe",
+    "check.overwrite_when_full",
+    "check.salvage_from_laggard",
+    "path.replica_transfer",
+    "request.lost_stripe",
+    "step.BackUp",
+    "step.Drain",
+    "step.Flatten",
+    "step.LoseShards",
+    "step.LoseTwoDisks",
+    "step.RestoreMetadata",
+    "step.RollBack",
+    "step.SwitchCoding",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -294,6 +322,12 @@ pub(crate) fn required_of_small_disks() -> impl Iterator<Item = String> {
     Scenario::ALL.into_iter().map(Scenario::counter).chain(others.map(ToString::to_string))
 }
 
+/// What seeds with erasure coding must reach.
+pub(crate) fn required_of_coding() -> impl Iterator<Item = String> {
+    let others = OF_CODING.iter().chain(CODING_PATHS.iter().map(|(name, _)| name));
+    Scenario::OF_CODING.into_iter().map(Scenario::counter).chain(others.map(ToString::to_string))
+}
+
 /// All counts, as `name=count`.
 pub(crate) fn report() -> String {
     let counts = COUNTS.lock();
@@ -316,6 +350,7 @@ impl Metrics {
             .chain(FILE_SYSTEM_PATHS)
             .chain(TIER_PATHS)
             .chain(SPACE_PATHS)
+            .chain(CODING_PATHS)
             .for_each(|(name, series)| add(name, metrics.sum(series)));
         metrics
     }

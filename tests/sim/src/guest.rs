@@ -389,6 +389,13 @@ impl Guest {
                 let what = format!("{request:?} of {} on {}", self.name, self.volume.name);
                 ownership::judge_refusal(&self.cluster, Account::DefaultPool, what)
             }
+            // `loss_is_listed`. A guest that is being replaced does not know the list yet.
+            Fault::Corrupt
+                if self.cluster.has_lost_stripes.get()
+                    && (self.is_replaced.get() || self.volume.has_lost(&request.sectors)) =>
+            {
+                coverage::add("request.lost_stripe", 1)
+            }
             Fault::NoSpace if was_full && request.op != BlockOp::Read => {
                 coverage::add("request.no_space", 1)
             }

@@ -72,7 +72,7 @@ impl Visit for Fields {
 /// Audits the chunkservers of `cluster`, unless its operator makes them lose entries.
 pub(crate) fn watch(cluster: &Cluster) {
     let mut steps = cluster.plan.volume_steps.iter().chain(&cluster.plan.server_steps);
-    if steps.any(|step| matches!(step, Step::LoseQuorum | Step::PutBackCopy)) {
+    if steps.any(|step| matches!(step, Step::LoseQuorum | Step::LoseShards | Step::PutBackCopy)) {
         return;
     }
 

@@ -4,7 +4,7 @@
 //! `campaign` runs many seeds, each in a process of its own. For one seed, `run` draws a `plan`,
 //! starts the `cluster` on the `kernel`, and lets `guest`s, the `operator` and `faults` loose on
 //! it. `history` checks what was read, and `write_order`, `slot_audit` and `merge_audit` what the
-//! disks get. `log_audit` checks Raft.
+//! disks get. `log_audit` checks Raft, and `stripe_audit` the making of stripes.
 //!
 //! `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
@@ -33,6 +33,7 @@ mod plan;
 mod run;
 mod sectors;
 mod slot_audit;
+mod stripe_audit;
 mod takeovers;
 mod trace;
 mod volume;
@@ -57,8 +58,8 @@ struct Flags {
     verbose: bool,
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
     /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, those from
-    /// 17179869184 on two sites, and those from 21474836480 on small disks [default: a random one,
-    /// and all kinds]
+    /// 17179869184 on two sites, those from 21474836480 on small disks, and those from 25769803776
+    /// on erasure coding [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

@@ -4,6 +4,7 @@
 mod backups;
 mod ballast;
 mod calls;
+mod coding;
 mod disasters;
 mod pools;
 mod servers;
@@ -66,6 +67,12 @@ pub(crate) enum Step {
     RestoreFromTrash,
     /// With a salvage.
     LoseQuorum,
+    /// Both have shards.
+    LoseTwoDisks,
+    /// Three shards, or a quorum whose survivor lags; with a salvage.
+    LoseShards,
+    /// Coding is off for a while, for the pool or for a volume.
+    SwitchCoding,
     /// Of a chunkserver's directory.
     PutBackCopy,
     TransferLeadership,
@@ -142,6 +149,7 @@ impl Step {
             ChangePools | FillQuota | DeleteToTrash | RestoreFromTrash => Level::POOLS,
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
+            LoseTwoDisks | LoseShards | SwitchCoding => Level::CODING,
             Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore | LoseObjects => {
                 Level::FILE_SYSTEMS
             }
@@ -182,6 +190,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     servers.wait_until_healthy().await;
     if calls.cluster.plan.encrypts {
         add_key(&calls).await;
+    }
+    if calls.cluster.plan.codes {
+        coding::turn_on(&calls).await;
     }
     if calls.cluster.plan.has_tier_history {
         return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
@@ -252,6 +263,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
             Step::RunOutOfSpace => ballast::take_all_space(&calls, &volumes).await,
             Step::LoseQuorum => {
                 disasters::lose_quorum(&calls, &servers, &mut volumes, &mut snapshots).await
+            }
+            Step::LoseTwoDisks => coding::lose_two_disks(&calls, &servers).await,
+            Step::LoseShards => {
+                coding::lose_shards(&calls, &servers, &mut volumes, &mut snapshots).await
             }
             _ => servers.raise_level().await,
         }
@@ -338,6 +353,7 @@ async fn work_on_servers(calls: &Calls, servers: &Servers) {
         Step::LoseDisk => servers.lose_disk().await,
         Step::SetReplicas => servers.set_replicas().await,
         Step::TransferLeadership => servers.transfer_leadership().await,
+        Step::SwitchCoding => coding::switch(calls).await,
         Step::PutBackCopy => disasters::put_back_copy(calls, servers).await,
         _ => servers.begin_scrub().await,
     })

@@ -8,6 +8,7 @@
 use crate::cluster::{Cluster, Node, Role};
 use crate::plan::Scenario;
 use crate::{coverage, kernel, trace};
+use spline_types::coding::DATA_FRAGMENTS;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -100,10 +101,13 @@ impl Ownership {
         own.filter(|claim| claim.deleted_at.is_none_or(&counts)).map(|claim| claim.slots).sum()
     }
 
-    fn may_be_full(&self, account: Account, calm_since: Option<Duration>) -> bool {
-        let now = kernel::now();
+    fn may_be_full(&self, account: Account, cluster: &Cluster) -> bool {
+        let (now, calm_since) = (kernel::now(), cluster.calm_since.get());
         let counts = |at: Duration| calm_since.is_none_or(|calm| now < at.max(calm) + REPORT_LAG);
-        self.sum(account, counts) + PASSING_SLOTS >= LIMIT_SLOTS
+        let owned = self.sum(account, counts);
+        // A disk may also have a shard, with the old stripe of a chunk beside the new one.
+        let fragments = if cluster.plan.codes { 2 * owned / DATA_FRAGMENTS as u64 } else { 0 };
+        owned + fragments + PASSING_SLOTS >= LIMIT_SLOTS
     }
 
     /// Fills, limits and holders, for the message of a violation.
@@ -127,7 +131,7 @@ impl Ownership {
 
 /// Ends the run unless data that users own explains why `what` has got no space.
 pub(crate) fn judge_refusal(cluster: &Cluster, account: Account, what: impl Display) {
-    let may_be_full = |it: Account| cluster.ownership.may_be_full(it, cluster.calm_since.get());
+    let may_be_full = |it: Account| cluster.ownership.may_be_full(it, cluster);
     if may_be_full(account) {
         return coverage::add(&format!("refusal.{account:?}"), 1);
     }

@@ -3,6 +3,7 @@
 //! Each kind of fault and step is left out of many runs, so that the others come often enough to
 //! meet.
 
+mod coding;
 mod small_disks;
 
 pub(crate) use small_disks::{Scenario, SmallDisks};
@@ -25,6 +26,8 @@ pub(crate) const FIRST_TENANT_SEED: u64 = 3 << 32;
 pub(crate) const FIRST_MIRROR_SEED: u64 = 4 << 32;
 /// From this one on, seeds have small disks, or a tenant with a small limit.
 pub(crate) const FIRST_SMALL_DISK_SEED: u64 = 5 << 32;
+/// From this one on, seeds have erasure coding.
+pub(crate) const FIRST_CODING_SEED: u64 = 6 << 32;
 /// The multiples of this begin no higher than the level of the last release.
 const RELEASED_LEVEL_SEEDS: u64 = 13;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
@@ -212,6 +215,8 @@ pub(crate) struct Plan {
     pub(crate) has_tenants: bool,
     /// There are two such clusters, with a mirror between them.
     pub(crate) has_sites: bool,
+    /// Data is coded a second after its last change.
+    pub(crate) codes: bool,
     /// Space is short, and a scenario runs beside the faults.
     pub(crate) small_disks: Option<SmallDisks>,
     /// Each as often as its weight. So are the steps.
@@ -291,6 +296,7 @@ impl Plan {
             has_tier_history: false,
             has_tenants: false,
             has_sites: false,
+            codes: false,
             small_disks: None,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
@@ -298,6 +304,7 @@ impl Plan {
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_CODING_SEED => plan.with_coding(seed),
             _ if seed >= FIRST_SMALL_DISK_SEED => plan.with_small_disks(seed),
             _ if seed >= FIRST_MIRROR_SEED => plan.with_sites(),
             _ if seed >= FIRST_TENANT_SEED => plan.with_tenants(),
@@ -312,7 +319,8 @@ impl Plan {
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         };
-        let plan = if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && plan.small_disks.is_none() {
+        let needs_newest = plan.small_disks.is_some() || plan.codes;
+        let plan = if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && !needs_newest {
             Self { level: plan.level.min(Level::SALVAGE.get()), ..plan }
         } else {
             plan

@@ -1,7 +1,7 @@
 //! What happened in a run, line by line: the product's log and the simulation's own events, each
 //! with the simulated time and its host.
 
-use crate::{coverage, kernel, log_audit};
+use crate::{coverage, kernel, log_audit, stripe_audit};
 use spline_types::lock::Mutex;
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -132,7 +132,7 @@ struct ProductLog;
 
 impl Subscriber for ProductLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        if metadata.target() == log_audit::TARGET {
+        if [log_audit::TARGET, stripe_audit::TARGET].contains(&metadata.target()) {
             return true;
         }
 
@@ -145,6 +145,9 @@ impl Subscriber for ProductLog {
     fn event(&self, logged: &Event<'_>) {
         if logged.metadata().target() == log_audit::TARGET {
             return log_audit::note(logged);
+        }
+        if logged.metadata().target() == stripe_audit::TARGET {
+            return stripe_audit::note(logged);
         }
 
         let level = *logged.metadata().level();

@@ -43,6 +43,11 @@ impl Volume {
         self.lost.borrow_mut().extend((0..SECTORS).filter(is_lost));
     }
 
+    /// Whether a salvage has reported any of these sectors.
+    pub(crate) fn has_lost(&self, sectors: &Range<usize>) -> bool {
+        self.lost.borrow().range(sectors.clone()).next().is_some()
+    }
+
     pub(crate) fn record(&self, operation: Operation) {
         if let (Kind::Write, Some(epoch)) = (operation.kind, operation.epoch)
             && let Some((newer, since)) = self.sole_session.get()

@@ -22,32 +22,36 @@ const AGE_OF_COPY: Duration = Duration::from_secs(6);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// A chunkserver and its host.
-struct Member {
-    id: u32,
-    node: Rc<Node>,
+pub(super) struct Member {
+    pub(super) id: u32,
+    pub(super) node: Rc<Node>,
 }
 
 impl Member {
-    fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.node.hold();
         self.node.kill();
     }
 
-    fn empty_disk(&self) {
+    pub(super) fn empty_disk(&self) {
         self.node.kill();
         kernel::with(|kernel| kernel.disk(self.node.host).wipe(DATA_DIR));
     }
 }
 
-/// In a random order.
-fn members(calls: &Calls, status: &ClusterStatus) -> [Member; 3] {
-    let mut all = Vec::from_iter(calls.cluster.with_role(Role::Chunkserver).map(|node| {
+/// All chunkservers that are up, in a random order.
+pub(super) fn shuffled(calls: &Calls, status: &ClusterStatus) -> Vec<Member> {
+    let mut all = Vec::from_iter(calls.cluster.with_role(Role::Chunkserver).filter_map(|node| {
         let address = node.address().to_string();
         let mut there = status.chunkservers.iter().filter(|it| it.address == address);
-        let id = there.find(|it| it.state == ServerState::Up).expect("the cluster is healthy").id;
-        Member { id, node: Rc::clone(node) }
+        let id = there.find(|it| it.state == ServerState::Up)?.id;
+        Some(Member { id, node: Rc::clone(node) })
     }));
-    [(); 3].map(|()| all.swap_remove(draw(0..all.len())))
+    (0..all.len()).map(|_| all.swap_remove(draw(0..all.len()))).collect()
+}
+
+fn members(calls: &Calls, status: &ClusterStatus) -> [Member; 3] {
+    shuffled(calls, status).try_into().ok().expect("the cluster is healthy")
 }
 
 /// Makes a clone, whose parent may be deleted. The model forgets all snapshots, because a salvage

@@ -56,7 +56,11 @@ impl Servers {
         let status = self.calls.mds.status().await?;
         ensure!(!status.copysets.is_empty(), "there are no copysets");
         for copyset in &status.copysets {
-            let has_lost = copyset.members.iter().any(|it| self.lost.borrow().contains(it));
+            let has_lost = copyset
+                .members
+                .iter()
+                .chain(&copyset.shards)
+                .any(|it| self.lost.borrow().contains(it));
             ensure!(
                 copyset.state == CopysetState::Healthy && !has_lost,
                 "{copyset:?} {:?}",
@@ -266,6 +270,18 @@ impl Servers {
             if !has_damage && reports.iter().any(|report| report.differing_chunks > 0) {
                 trace::violation("replicas_identical", format!("{reports:?}"));
             }
+            // The scrub would repair what sweeps and moves of shards have left out.
+            let cluster = &self.calls.cluster;
+            let are_disks_sound =
+                cluster.with_role(Role::Chunkserver).all(|it| !it.has_bad_disk.get())
+                    && coverage::count(coverage::EARLY_TRANSFER.0) == 0;
+            if cluster.plan.codes
+                && are_disks_sound
+                && reports.iter().any(|it| it.repaired_blocks > 0)
+            {
+                trace::violation("stripes_heal", format!("{reports:?}"));
+            }
+
             // A replica that moves meanwhile is compared the next time.
             let is_whole = |it: &spline_admin::scrub::ChunkserverScrub| {
                 it.damaged_blocks == it.repaired_blocks

@@ -1,6 +1,7 @@
 //! What all scenarios with small disks share: the account that fills, waits that fail under the
 //! name of an invariant, and the check that deleted space comes back.
 
+mod coded_pool;
 mod copies;
 mod disks;
 mod files;
@@ -71,6 +72,8 @@ pub(super) async fn run(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl
             Scenario::Move => moves::run(space, begin_faults).await,
             Scenario::SmallFollower => disks::fill_follower(space, servers, begin_faults).await,
             Scenario::SpareDisks => spare_disks::run(space, servers, begin_faults).await,
+            Scenario::FullCodedPool => coded_pool::fill(space, servers, begin_faults).await,
+            Scenario::CodedVolume => coded_pool::use_volume(space, servers, begin_faults).await,
             Scenario::Trash => trash::run(space, begin_faults).await,
             Scenario::RestoredMetadata => {
                 restored_metadata::run(space, servers, begin_faults).await;

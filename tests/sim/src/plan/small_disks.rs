@@ -42,6 +42,10 @@ pub(crate) enum Scenario {
     RestoredMetadata,
     /// The round of a mirror does not fit beside the guests of the standby.
     FullStandby,
+    /// A pool that codes gets full, and takes overwrites.
+    FullCodedPool,
+    /// A volume that only fits if it is coded is cut and overwritten, and loses a disk.
+    CodedVolume,
 }
 
 impl Scenario {
@@ -64,6 +68,9 @@ impl Scenario {
         Self::RestoredMetadata,
         Self::FullStandby,
     ];
+
+    /// Those of runs with erasure coding.
+    pub(crate) const OF_CODING: [Self; 2] = [Self::FullCodedPool, Self::CodedVolume];
 
     fn may_limit_tenant(self) -> bool {
         use Scenario::*;
@@ -100,17 +107,22 @@ impl Plan {
         self.small_disks.is_some_and(|small| small.scenario == Scenario::FullStandby)
     }
 
-    pub(super) fn with_small_disks(mut self, seed: u64) -> Self {
-        use {Fault::*, Scenario::*};
-        let (secs, count) = (Duration::from_secs, Scenario::ALL.len() as u64);
+    pub(super) fn with_small_disks(self, seed: u64) -> Self {
+        let count = Scenario::ALL.len() as u64;
         let scenario = Scenario::ALL[(seed % count) as usize];
         let is_variant = (seed / count).is_multiple_of(2);
         let small = SmallDisks {
             scenario,
             limits_tenant: is_variant && scenario.may_limit_tenant(),
-            lacks_room: is_variant && scenario == SpareDisks,
+            lacks_room: is_variant && scenario == Scenario::SpareDisks,
             percent_at_return: one_of(&[60, 85, 85]),
         };
+        self.with_scenario(small)
+    }
+
+    pub(super) fn with_scenario(mut self, small: SmallDisks) -> Self {
+        use {Fault::*, Scenario::*};
+        let (secs, scenario) = (Duration::from_secs, small.scenario);
 
         // Another program's data would explain any refusal, and a scenario may lose any one disk.
         self.faults.retain(|it| !matches!(it, FullDisk | FailingDisk | BitRot | MisdirectedWrite));

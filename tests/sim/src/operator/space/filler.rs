@@ -6,6 +6,7 @@ use crate::operator::calls::Calls;
 use crate::operator::volumes::Volumes;
 use crate::operator::{pools, shared_files};
 use crate::ownership::{self, Account, LIMIT_SLOTS};
+use crate::plan::{draw, one_of};
 use crate::{coverage, trace};
 use futures_util::{StreamExt, stream};
 use spline_admin::volumes::{Attributes, VolumeSpec};
@@ -22,6 +23,8 @@ use tokio::time::sleep;
 const BLOCK_BYTES: u64 = 4096;
 /// A tenant goes beyond its limit for as long as reports do not arrive, but not so far.
 const PARTS: u64 = 4 * LIMIT_SLOTS;
+/// Six disks that code hold four times as much as one.
+const CODED_PARTS: u64 = 4 * PARTS;
 const DEPTH: usize = 16;
 /// Near the limit it writes so many parts after each pause.
 const SLOW_PARTS: u64 = 4;
@@ -45,6 +48,10 @@ fn range(offset: u64, length: u64) -> ByteRange {
     ByteRange::new(offset, length).expect("in the volume")
 }
 
+fn parts_max(calls: &Calls) -> u64 {
+    if calls.cluster.plan.codes { CODED_PARTS } else { PARTS }
+}
+
 impl Filler {
     pub(in crate::operator) async fn create(
         calls: &Rc<Calls>,
@@ -55,7 +62,7 @@ impl Filler {
             (calls.new_name(prefix), (account == Account::SecondPool).then(pools::second_pool));
         let spec = VolumeSpec {
             attributes: Attributes { pool, ..Attributes::default() },
-            ..VolumeSpec::of_size(ByteSize(PARTS * SLOT_BYTES))
+            ..VolumeSpec::of_size(ByteSize(parts_max(calls) * SLOT_BYTES))
         };
         let create = async || calls.mds.create(&name, &spec).await;
         calls.persist(&format!("create {name}"), create).await;
@@ -125,11 +132,21 @@ impl Filler {
     /// Writes so many new parts. Returns false after the first refusal.
     pub(crate) async fn grow(&self, parts: u64) -> bool {
         let end = self.end();
-        if end + parts > PARTS {
+        if end + parts > parts_max(&self.calls) {
             let state = self.calls.cluster.ownership.describe();
             trace::violation("availability", format!("{} is never refused{state}", self.name));
         }
         self.write(end..end + parts, 0).await
+    }
+
+    /// Writes so many random blocks in parts that have data. Returns false if one was refused.
+    pub(super) async fn overwrite(&self, count: usize) -> bool {
+        let mut written = self.blocks.borrow().clone();
+        written.retain(|_, allowed| !allowed.contains(&0));
+        let parts = Vec::from_iter(written.into_keys().map(|offset| offset / SLOT_BYTES));
+        let chosen = BTreeSet::from_iter((0..count).map(|_| one_of(&parts)));
+        let writes = stream::iter(chosen).map(|part| self.write_block(part, draw(0..2)));
+        writes.buffer_unordered(DEPTH).all(async |is_accepted| is_accepted).await
     }
 
     /// Writes these parts again and again, for as long as a refusal has a reason.
@@ -148,8 +165,10 @@ impl Filler {
 
         trace::event(format_args!("STEP {} takes all space", self.name));
         self.grow(LIMIT_SLOTS.saturating_sub(cluster.ownership.owned(self.account))).await;
+        // Coding makes room again and again, so small steps would take too long.
+        let step = if cluster.plan.codes { LIMIT_SLOTS / 4 } else { SLOW_PARTS };
         loop {
-            while self.grow(SLOW_PARTS).await {
+            while self.grow(step).await {
                 sleep(PAUSE).await;
             }
             sleep(SETTLE_TIME).await;
