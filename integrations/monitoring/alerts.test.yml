@@ -245,7 +245,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a}
             exp_annotations:
-              summary: "Copysets have one living replica or none"
+              summary: "Copysets have one living replica or none, or no shard to spare"
               runbook: monitoring.md#splinelastreplica
 
   - interval: 1m

@@ -123,15 +123,15 @@ groups:
           runbook: monitoring.md#splinewritesrefused
 
       - alert: SplineLastReplica
-        expr: max by (cluster) (spline_warning{kind="last_replica"}) == 1
+        expr: max by (cluster) (spline_warning{kind=~"last_replica|last_shards|shards_unavailable"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Copysets have one living replica or none"
+          summary: "Copysets have one living replica or none, or no shard to spare"
           runbook: monitoring.md#splinelastreplica
 
       - alert: SplineDataDamaged
-        expr: max by (cluster, kind) (spline_warning{kind=~"damaged|differing"}) == 1
+        expr: max by (cluster, kind) (spline_warning{kind=~"damaged|differing|stripes_damaged"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "A check has found {{ $labels.kind }} data that it could not repair"
@@ -168,6 +168,7 @@ groups:
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
             unless spline_warning{kind=~"split_brain|maintenance"}
+            unless spline_warning{kind=~"last_shards|shards_unavailable|stripes_damaged"}
             unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_system_tier|file_server_down|no_file_server"}
           ) == 1
         for: 15m
