@@ -13,7 +13,7 @@ const NEARLY_FULL = 0.85;
 const METADATA_HOSTS = 3;
 
 // A disk that was given up matters as long as copysets count on it.
-export const isShown = (disk) => disk.state !== "gone" || disk.copysets > 0;
+export const isShown = (disk) => disk.state !== "gone" || disk.copysets + disk.shards > 0;
 
 const mark = (what, verb, body) => change("POST", path`/disks/${what}/${verb}`, body);
 

@@ -214,6 +214,10 @@ async fn change_volume(
     let limits = change.limits.map(NewLimits::changes).transpose()?;
     let labels = label_changes(change.labels)?;
 
+    if change.stays_replicated.is_some() && change.size_bytes.is_some() {
+        return Err(invalid("send stays_replicated and size_bytes in two requests"));
+    }
+
     // The size comes first, because nothing can take it back.
     let steps = [
         change.size_bytes.is_some(),

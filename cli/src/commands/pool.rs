@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use spline_admin::MdsClient;
 use spline_admin::pools::Pool;
 use spline_admin::states::CopysetState;
-use spline_types::coding::{CODE, SHARDS};
+use spline_types::coding::CODE;
 use spline_types::{DiskClass, PoolName, duration};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -174,9 +174,8 @@ fn coding(pool: &Pool) -> String {
             .to_owned();
     };
     format!(
-        "data that is unchanged for {} will be coded; it survives the loss of any 2 {}",
-        duration::format(after),
-        if pool.hosts as usize >= SHARDS { "hosts" } else { "disks" }
+        "data that is unchanged for {} will be coded; it survives the loss of any 2 disks",
+        duration::format(after)
     )
 }
 

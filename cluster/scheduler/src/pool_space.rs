@@ -49,6 +49,8 @@ pub struct Space {
     pub coded: u64,
     /// The raw bytes that it would take in addition if it were replicated.
     pub saved: u64,
+    /// The raw bytes that it takes in addition, where overwritten stripes save nothing.
+    pub overhead: u64,
     /// The part of `used` which only snapshots hold.
     pub snapshots: u64,
     /// The part which volumes in the trash hold, with their snapshots.
@@ -125,14 +127,22 @@ impl Space {
 
         let freed = topology.stored_of(id).saturating_sub(topology.bytes_of(id));
         let shards = topology.shard_bytes_of(id).saturating_mul(SHARDS as u64);
-        let saved = freed.saturating_mul(self.replicas.into()).saturating_sub(shards);
+        let (replicas, freed) = (self.copies(), freed.saturating_mul(self.copies()));
+        let (saved, overhead) = (freed.saturating_sub(shards), shards.saturating_sub(freed));
         self.saved = self.saved.saturating_add(saved);
-        self.usable = self.usable.saturating_add(saved / u64::from(self.replicas.max(1)));
+        self.overhead = self.overhead.saturating_add(overhead);
+        self.usable =
+            self.usable.saturating_add(saved / replicas).saturating_sub(overhead / replicas);
+    }
+
+    fn copies(&self) -> u64 {
+        self.replicas.max(1).into()
     }
 
     /// What its data takes of `limit`.
     pub fn taken(&self) -> u64 {
-        self.used.saturating_sub(self.saved / u64::from(self.replicas.max(1)))
+        let with_overhead = self.used.saturating_add(self.overhead / self.copies());
+        with_overhead.saturating_sub(self.saved / self.copies())
     }
 
     /// How much is taken of what guests may take.

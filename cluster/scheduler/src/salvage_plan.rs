@@ -1,7 +1,7 @@
 //! Decides which copysets must be salvaged, and which replica survives in each. Pure.
 
 use super::completeness::Completeness;
-use super::topology::Topology;
+use super::topology::{ShardState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::command::salvage::Restart;
 use spline_metadata::record::Copyset;
@@ -83,22 +83,38 @@ impl Planner<'_> {
     }
 
     /// The stripes that are lost, unless an earlier salvage has listed them.
-    pub fn lost_stripes(&self) -> LostStripes {
+    ///
+    /// # Errors
+    /// `Precondition` if that depends on a chunkserver that is down, and is not named.
+    pub fn lost_stripes(&self) -> Result<LostStripes, Refusal> {
         let Self { state, topology, lost, now, .. } = *self;
-        let lost_in = |(id, row): (CopysetId, &Copyset)| {
-            let is_lost = |shard: &ShardId| {
-                lost.contains(&shard.chunkserver)
-                    || state.chunkserver(shard.chunkserver).is_none_or(|server| server.banned)
-                    || topology.has_lost_shard(id, *shard)
-                    || row.shards.written_off.contains(shard)
-            };
+        let mut all = LostStripes::new();
+        for (id, row) in state.copysets() {
+            if !topology.may_have_stripes(id, row, now) {
+                continue;
+            }
+            let is_named = |shard: &ShardId| lost.contains(&shard.chunkserver);
+            let state_of = |shard: &ShardId| topology.shard_state(state, id, *shard, now);
+            let is_lost = |shard: &ShardId| is_named(shard) || state_of(shard) == ShardState::Lost;
             let shards = Vec::from_iter(row.shards.table.iter().filter(is_lost));
-            let is_hit = SHARDS - shards.len() < DATA_FRAGMENTS
-                && shards != row.shards.written_off
-                && topology.may_have_stripes(id, row, now);
-            is_hit.then(|| (id, LostShards { shards, volumes: topology.coded_volumes(id, now) }))
-        };
-        state.copysets().filter_map(lost_in).collect()
+            let is_away = |shard: &ShardId| !is_lost(shard) && !state_of(shard).serves();
+            let away = Vec::from_iter(row.shards.table.iter().filter(is_away));
+
+            let left = SHARDS - shards.len();
+            if left < DATA_FRAGMENTS && shards != row.shards.written_off {
+                all.insert(id, LostShards { shards, volumes: topology.coded_volumes(id, now) });
+            } else if left >= DATA_FRAGMENTS
+                && left - away.len() < DATA_FRAGMENTS
+                && shards.iter().any(is_named)
+            {
+                return Err(Refusal::precondition(format!(
+                    "coded data needs the shard on chunkserver {}, which does not run: start that \
+                     chunkserver; name it too only if its data is lost: copyset={id}",
+                    away[0].chunkserver
+                )));
+            }
+        }
+        Ok(all)
     }
 
     fn ensure_lost(&self, id: ChunkserverId) -> Result<(), Refusal> {

@@ -69,7 +69,9 @@ pub fn judge(
         if copysets.is_empty() {
             return own;
         }
-        let mut loss = Loss { copysets, ..Loss::default() };
+        let is_certain = copysets.iter().any(|id| stripes[id].volumes.is_some());
+        let verdict = if is_certain { Verdict::Lost } else { Verdict::Unknown };
+        let mut loss = Loss { verdict, copysets, ..Loss::default() };
         own.flatten().iter().for_each(|own| loss.add(own));
         Some(Some(loss))
     };

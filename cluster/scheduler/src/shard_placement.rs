@@ -61,7 +61,9 @@ pub(super) fn repair(round: &mut Round) {
         let lost = lost(round, copyset);
         let targets = targets_of(copyset);
         let only_moves = !lost.iter().any(|position| targets[*position].is_some());
-        let is_in_the_way = || !lost.is_empty() && only_moves && can_be_read(copyset);
+        let is_in_the_way = || {
+            !lost.is_empty() && only_moves && can_be_read(copyset) && !is_needless(round, copyset)
+        };
         if is_hopeless(round, copyset) || (is_changing(copyset) && is_in_the_way()) {
             order(round, copyset, ShardChange::default(), Reason::Repair);
         } else if !lost.is_empty() && !is_needless(round, copyset) {
@@ -297,6 +299,3 @@ fn order(round: &mut Round, copyset: &CopysetView, change: ShardChange, reason: 
     round.taken.insert(copyset.id);
     round.operators.push(Operator::Shards { copyset: copyset.id, change, reason });
 }
-
-#[cfg(test)]
-mod tests;

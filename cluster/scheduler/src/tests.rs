@@ -10,6 +10,7 @@ use spline_types::PoolId;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+mod shards;
 mod space;
 
 pub(super) const GIB: u64 = 1 << 30;

@@ -7,6 +7,7 @@ use crate::ui::output::list;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset};
 use spline_admin::states::{CopysetState, ServerState, WarningKind};
 use spline_chunkserver::data_dir::{IDENTITY, Identity};
+use spline_types::coding::DATA_FRAGMENTS;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -113,7 +114,7 @@ impl FormerUse {
         }
     }
 
-    /// Why the disk must not be erased, if copysets have no quorum without it, or may have none.
+    /// Why the disk must not be erased, if copysets need it for a quorum or a shard, or may.
     pub(super) fn objection(&self, status: &ClusterStatus) -> Option<String> {
         let own = Vec::from_iter(self.known(status).filter(|it| !it.banned).map(|it| it.id));
         let helps = |id: &&u32| {
@@ -137,8 +138,17 @@ impl FormerUse {
             }
         };
 
+        let needs_shard = |copyset: &Copyset| {
+            let may_hold = copyset.shards.iter().any(|id| may_be_any || own.contains(id));
+            may_hold && copyset.shards.iter().filter(helps).count() < DATA_FRAGMENTS
+        };
+
         match status.copysets.iter().filter(needs_disk).count() {
-            0 => None,
+            0 => status.copysets.iter().any(needs_shard).then(|| {
+                "coded data has fewer than four shards, and may need this disk; start it with its \
+                 data instead"
+                    .to_owned()
+            }),
             count if may_be_any => Some(format!(
                 "{count} copysets without a quorum wait for disks, and this may be one of them; if \
                  it is, mount it, and add the directory with its data"

@@ -202,6 +202,10 @@ impl CopysetMachine {
         let store = &self.shared.store;
         let is_adopted = store.adopt_stripe(chunk, new, changed, |era| living.newest_before(era));
         self.shared.ask_for_freeing();
+        if !is_adopted {
+            let copyset = self.shared.copyset;
+            tracing::error!(%copyset, %chunk, "a new stripe lacks coded blocks of this replica");
+        }
         is_adopted.then_some(()).ok_or(Fault::Internal)
     }
 
@@ -213,6 +217,7 @@ impl CopysetMachine {
         range: ChunkRange,
         logged: &LogCommand,
     ) -> ApplyResult {
+        self.fence(|fence| fence.coding.note_written(chunk, range));
         let store = &self.shared.store;
         if store.has(chunk) {
             self.shared.freshness().note(chunk, range, index);

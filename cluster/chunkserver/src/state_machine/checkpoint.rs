@@ -550,6 +550,34 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_coding_also_before_the_level_is_known() {
+        use crate::state_machine::fence::coding::PendingStripe;
+        use crate::store::stripe::StripeId;
+        use spline_types::coding::ShardTable;
+        let mut meta = Meta { maps: [(ID.into(), Arc::default())].into(), ..meta() };
+        meta.fence.coding.set_table(ShardTable { version: 2, shards: None }, 3);
+        meta.fence.coding.begin(Some(PendingStripe {
+            chunk: ID,
+            id: StripeId(9),
+            since: Era::new(4),
+        }));
+
+        let bytes = meta.encode(COPYSET, Level::FIRST);
+        let section = [
+            &b"\x08\0\0\0\x4a\0\0\0\x02\0\0\0\0\x03\0\0\0\0\0\0\0\x01"[..],
+            &ID.volume.get().to_le_bytes(),
+            &ID.index.get().to_le_bytes(),
+            [9, 4, 0, 0, 0, 0].map(u64::to_le_bytes).as_flattened(),
+        ]
+        .concat();
+        assert!(
+            bytes.starts_with(b"SPLCSMET\x05\0\0\0")
+                && bytes[..bytes.len() - 4].ends_with(&section)
+        );
+        assert_eq!(Meta::decode(&bytes, COPYSET), Ok((meta, Prefix::default())));
+    }
+
+    #[test]
     fn golden_bytes_of_eras_and_kept_maps() {
         let mut meta = Meta {
             maps: [(MapId { chunk: ID, until: Era::new(4) }, Arc::default())].into(),

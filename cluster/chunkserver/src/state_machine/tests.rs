@@ -1,6 +1,8 @@
 //! The state machine without raft: commands applied, checkpoints made, restarts, copies to another
 //! server.
 
+mod coding;
+
 use super::*;
 use crate::state_machine::command::{Command, decode_answer};
 use crate::store::chunk_map::Start;

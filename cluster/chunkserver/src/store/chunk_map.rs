@@ -490,8 +490,8 @@ mod tests {
                 assert!(Map::decode(&mut &bytes[..end]).is_err());
             }
         }
-        bytes[0] = 8;
-        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=8")));
+        bytes[0] = 16;
+        assert!(Map::decode(&mut &bytes[..]).is_err_and(|why| why.contains("flags=16")));
     }
 
     fn split() -> Map {

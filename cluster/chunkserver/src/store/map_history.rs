@@ -255,6 +255,26 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_coded_blocks() {
+        use crate::store::stripe::{Rows, StripeId};
+        let mut blocks = BlockSet::EMPTY;
+        blocks.0[4] = 0x0102;
+        let stripe = Stripe { id: StripeId(9), rows: Rows(0b10), hash: [7; 16] };
+        let history = History { coded: Some(Box::new(Coded { stripe, blocks })), ..History::PLAIN };
+
+        let mut bytes = Vec::new();
+        history.encode(&mut bytes);
+        let head = [9u64, 2].map(u64::to_le_bytes);
+        assert_eq!(
+            bytes,
+            [&[8], head.as_flattened(), &[7; 16], &[0; 8], &[2, 1], &[0; 502]].concat()
+        );
+        assert_eq!(History::decode(&mut &bytes[..]), Ok(history));
+        bytes[9] = 0b01;
+        assert!(History::decode(&mut &bytes[..]).is_err(), "the stripe lacks their row");
+    }
+
+    #[test]
     fn golden_bytes_of_change_bits() {
         let mut bits = ChangeBits::NONE;
         bits.add(ChunkRange::new(9 * 4096, 1).expect("inside"));

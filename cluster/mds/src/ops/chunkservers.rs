@@ -357,7 +357,10 @@ impl Cluster {
     /// that ends a quorum.
     pub(crate) async fn lose(&self, id: ChunkserverId, force: bool) -> Result<u32, Refusal> {
         let look = |state: &MetaState| {
-            let is_in = |copyset: &Copyset| copyset.servers().contains(&id);
+            let is_in = |copyset: &Copyset| {
+                copyset.servers().contains(&id)
+                    || copyset.shards.table.iter().any(|shard| shard.chunkserver == id)
+            };
             let copysets = state.copysets().filter(|(_, copyset)| is_in(copyset)).count() as u32;
             state.chunkserver(id).map(|server| (server.gone, copysets))
         };

@@ -21,8 +21,11 @@ impl Plan {
             13 => self.focused(Focus::LateMessages).with_pauses().with_switches(),
             _ => self.with_switches(),
         };
-        let chunkservers =
-            if plan.volume_steps.contains(&Step::LoseShards) { 8 } else { draw(6..=8) };
+        let chunkservers = match plan.small_disks {
+            Some(_) => 6,
+            None if plan.volume_steps.contains(&Step::LoseShards) => 8,
+            None => draw(6..=8),
+        };
         Self { codes: true, chunkservers, level: Level::newest().get(), ..plan }
     }
 
@@ -60,6 +63,6 @@ impl Plan {
         let scenario = one_of(&Scenario::OF_CODING);
         let small =
             SmallDisks { scenario, limits_tenant: false, lacks_room: false, percent_at_return: 0 };
-        self.with_scenario(small)
+        Self { copysets: one_of(&[2, 4]), ..self.with_scenario(small) }
     }
 }

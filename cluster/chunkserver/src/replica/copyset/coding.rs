@@ -16,6 +16,7 @@ mod shard_moves;
 mod sweep;
 
 use super::{Copyset, fault_of};
+use crate::shards::messages::MISSING;
 use crate::shards::stripes::{StripeError, Stripes};
 use crate::state_machine::command::{Command, decode_answer};
 use crate::store::Chunk;
@@ -51,6 +52,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const TROUBLE_AFTER: Duration = Duration::from_secs(30);
 /// The log of a copyset that has been idle for so long gives up the slots of its large writes.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// Overwrites in a full pool are refused if coding has made no room for so long.
+const OVERWRITE_WAIT: Duration = Duration::from_mins(1);
 /// Most stripes that are remembered for a repair. A scrub finds the others.
 const SUSPECTS_MAX: usize = 64;
 
@@ -62,7 +65,7 @@ enum Failure {
     /// It has lost its leadership, or the log takes no entry.
     #[error("the copyset's log: {0}")]
     Log(Fault),
-    #[error("the shard on chunkserver {}: {}", .0.chunkserver, .1)]
+    #[error("the shard on chunkserver {}: {}", .0.chunkserver, answer_of_shard(*.1))]
     Shard(ShardId, Fault),
     #[error(transparent)]
     Stripe(#[from] StripeError),
@@ -72,6 +75,10 @@ enum Failure {
     Disk(Fault),
     #[error("the replicas: {0}")]
     Replicas(Fault),
+}
+
+fn answer_of_shard(fault: Fault) -> String {
+    if fault == MISSING { "it is not there".to_owned() } else { fault.to_string() }
 }
 
 /// What the task shares with requests and with the heartbeat.
@@ -85,6 +92,8 @@ pub(super) struct CodingProgress {
 struct ProgressState {
     /// Slots that overwrites have taken of a full disk's spare.
     lent_slots: u64,
+    /// The overwrites that had to wait since the last one that got slots.
+    waiting: Option<Waiting>,
     /// Stripes in which a read has met a missing or damaged fragment.
     suspects: BTreeSet<StripeId>,
     incomplete: Vec<ShardId>,
@@ -92,15 +101,33 @@ struct ProgressState {
     trouble: String,
 }
 
+/// When the first and the last of a series of overwrites had to wait.
+#[derive(Clone, Copy)]
+struct Waiting {
+    since: Instant,
+    last: Instant,
+}
+
 impl CodingProgress {
     pub(super) fn lent_slots(&self) -> u64 {
         self.state.lock().lent_slots
     }
 
-    /// Notes slots that an overwrite has taken, or with 0 that one waits.
+    /// Notes slots that an overwrite has taken.
     pub(super) fn lend(&self, slots: u64) {
-        self.state.lock().lent_slots += slots;
+        let mut state = self.state.lock();
+        (state.lent_slots, state.waiting) = (state.lent_slots + slots, None);
         self.wake.notify_one();
+    }
+
+    /// Notes an overwrite without slots. Returns false if coding has not made room in time.
+    pub(super) fn may_wait(&self, now: Instant) -> bool {
+        let waiting = &mut self.state.lock().waiting;
+        let series = waiting.filter(|it| now - it.last < OVERWRITE_WAIT);
+        let since = series.map_or(now, |it| it.since);
+        *waiting = Some(Waiting { since, last: now });
+        self.wake.notify_one();
+        now - since < OVERWRITE_WAIT
     }
 
     fn give_back(&self, slots: u64) {
@@ -333,5 +360,21 @@ async fn take_turns(copyset: &Copyset) {
             }
         }
         let _ = tokio::time::timeout(TURN_EVERY, copyset.coding.wake.notified()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwrites_wait_for_a_minute_after_the_last_that_got_slots() {
+        let (progress, start) = (CodingProgress::default(), Instant::now());
+        let may_wait = |seconds| progress.may_wait(start + Duration::from_secs(seconds));
+        assert_eq!([0, 59, 60, 100].map(may_wait), [true, true, false, false]);
+
+        progress.lend(1);
+        assert_eq!([101, 150, 161].map(may_wait), [true, true, false]);
+        assert!(may_wait(300), "another series");
     }
 }

@@ -207,7 +207,7 @@ impl Copyset {
         }
     }
 
-    /// Admits the overwrite of coded parts on a full disk. It may wait, but is never refused.
+    /// Admits the overwrite of coded parts on a full disk. It is refused only if coding is stuck.
     fn admit_overwrite(&self, priority: SpacePriority, slots: u64) -> Result<Admission, Fault> {
         let slabs = &self.shared.store.disk().slabs;
         let demand =
@@ -219,12 +219,15 @@ impl Copyset {
         let share = slabs.reserve_slots(SpacePriority::Discard) / OVERWRITING_COPYSETS;
         let has_share = self.coding.lent_slots() < OVERWRITE_SLOTS.min(share);
         let reservation = has_share.then(|| slabs.reserve_for(demand, slots).ok()).flatten();
-        self.coding.lend(if reservation.is_some() { slots } else { 0 });
-        if reservation.is_none() {
+        if reservation.is_some() {
+            self.coding.lend(slots);
+            Ok(Admission::Whole(reservation))
+        } else if self.coding.may_wait(Instant::now().into()) {
             self.shared.metrics.overwrite_waits.inc();
-            return Err(self.as_leader(LATER));
+            Err(self.as_leader(LATER))
+        } else {
+            Err(self.refusal_for_space(priority, NoSpaceCause::Disk))
         }
-        Ok(Admission::Whole(reservation))
     }
 
     /// Whether this disk or a voter's refuses guests new space.

@@ -10,7 +10,9 @@ use crate::store::map_history::Moment;
 use crate::store::stripe::StripeId;
 use bytes::{Buf, BufMut, TryGetError};
 use spline_types::coding::{SHARDS, ShardId, ShardTable};
-use spline_types::{ChunkCommand, ChunkId, ChunkIndex, ChunkserverId, CloneBitmap, Era, VolumeId};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkIndex, ChunkRange, ChunkserverId, CloneBitmap, Era, VolumeId,
+};
 
 /// A stripe that the leader is about to make.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,8 +104,13 @@ impl CodingState {
         if pending.since <= now.snapshot {
             return self.begin(None);
         }
-        for part in parts_of(&CloneBitmap::blocks_of(command.range)) {
-            self.changed.add(part);
+        self.note_written(command.chunk, command.range);
+    }
+
+    /// Notes that blocks may have come into slots, whose bytes the leader has not read.
+    pub fn note_written(&mut self, chunk: ChunkId, range: ChunkRange) {
+        if self.pending.is_some_and(|pending| pending.chunk == chunk) {
+            parts_of(&CloneBitmap::blocks_of(range)).for_each(|part| _ = self.changed.add(part));
         }
     }
 

@@ -72,6 +72,9 @@ fn order(
     if SHARDS - lost.len() < DATA_FRAGMENTS {
         lost.clone_from(&row.shards.written_off);
     }
+    // One that has lost a part still has the other fragments, so its answer is worth the wait.
+    let is_gone = |id| state.chunkserver(id).is_none_or(|server| server.gone);
+    lost.retain(|shard| is_gone(shard.chunkserver) || row.shards.written_off.contains(shard));
 
     let is_short =
         |fill: Fill| u128::from(fill.used) * 100 >= u128::from(fill.limit) * ALL_COLD_PERCENT;

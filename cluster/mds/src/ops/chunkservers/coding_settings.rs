@@ -16,7 +16,7 @@ use spline_scheduler::pool_space::Space;
 use spline_scheduler::room::Room;
 use spline_scheduler::shard_placement::Spread;
 use spline_types::coding::{CODE_AFTER, DATA_FRAGMENTS, REPLICAS_MIN, SHARDS};
-use spline_types::{ByteSize, PoolName, duration};
+use spline_types::{ByteSize, PoolName, VolumeId, duration};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -96,8 +96,7 @@ impl Cluster {
         let space = pools.iter().find(|space| space.pool.id == volume.attributes.pool);
         let is_new = is_excluded && !volume.attributes.stays_replicated;
         if let Some(space) = space.filter(|it| is_new && it.pool.code_after().is_some()) {
-            let coded = self.context.topology().coded_of_volume(volume.id);
-            self.ensure_replicas_fit(space, Some(coded))?;
+            self.ensure_replicas_fit(space, Some(volume.id))?;
         }
 
         let command = CodingCommand::Exclude(volume.id, is_excluded);
@@ -129,8 +128,8 @@ impl Cluster {
         Err(Refusal::precondition(format!("{why}: pool={name} hosts={hosts} zones={zones}")))
     }
 
-    /// Refuses if so many `coded` bytes, or all of the pool's, have no room to be replicated again.
-    fn ensure_replicas_fit(&self, space: &Space, coded: Option<u64>) -> Result<(), Refusal> {
+    /// Refuses if the coded data of a volume, or of the pool, has no room to be replicated again.
+    fn ensure_replicas_fit(&self, space: &Space, only: Option<VolumeId>) -> Result<(), Refusal> {
         let room = self.context.meta_log.peek(|state| {
             let (topology, settings) = (self.context.topology(), self.context.config.scheduling());
             Room::of_pool(state, &topology, &settings, space.pool.id, Instant::now())
@@ -142,11 +141,21 @@ impl Cluster {
             ));
         }
 
-        // Each chunk frees its stripe when it has its replicas.
-        let coded = coded.unwrap_or(space.coded);
-        let stripes =
-            coded / DATA_FRAGMENTS as u64 * SHARDS as u64 / u64::from(space.replicas.max(1));
-        let needed = coded.saturating_sub(stripes);
+        let needed = self.context.meta_log.peek(|state| {
+            let topology = self.context.topology();
+            let needed_by = |volume: &Volume| {
+                // Each chunk frees its stripe when it has its replicas, unless a snapshot keeps it.
+                let coded = topology.coded_of_volume(volume.id);
+                let frees_stripes = state.snapshots().of_volume(volume.id).next().is_none();
+                let stripes = coded / DATA_FRAGMENTS as u64 * SHARDS as u64;
+                let freed = stripes / u64::from(space.replicas.max(1));
+                coded.saturating_sub(if frees_stripes { freed } else { 0 })
+            };
+            let is_meant = |it: &&Volume| {
+                only.map_or(it.attributes.pool == space.pool.id, |only| it.id == only)
+            };
+            state.owners().filter(is_meant).map(needed_by).fold(0, u64::saturating_add)
+        });
         if needed <= room.background {
             return Ok(());
         }

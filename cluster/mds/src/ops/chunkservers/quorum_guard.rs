@@ -47,7 +47,10 @@ impl Endangered {
     ) -> Self {
         let mut ended = Self { copysets: BTreeSet::new(), missing: BTreeSet::new() };
         for (id, row) in lost.iter().flat_map(|id| state.shards_of(*id)) {
-            let is_lost = |shard| topology.shard_state(state, id, shard, now) == ShardState::Lost;
+            let is_lost = |shard| {
+                let shard_state = topology.shard_state(state, id, shard, now);
+                matches!(shard_state, ShardState::Lost | ShardState::Incomplete)
+            };
             let leaves = |shard: ShardId| lost.contains(&shard.chunkserver);
             if topology.may_have_stripes(id, row, now)
                 && !row.shards.table.can_spare(leaves, is_lost)

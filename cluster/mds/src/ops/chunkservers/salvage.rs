@@ -214,7 +214,7 @@ impl Cluster {
             let (topology, evidence) = (self.context.topology(), self.evidence.lock());
             let (completeness, now) = (&evidence.completeness, Instant::now());
             let planner = Planner { state, topology: &topology, completeness, lost, now };
-            Ok((planner.plan()?, planner.lost_stripes()))
+            Ok((planner.plan()?, planner.lost_stripes()?))
         })
     }
 

@@ -35,7 +35,10 @@ fn warn_of_shards(condition: &mut Condition, scene: &Scene, survey: &Survey) {
 
     let hint = match salvage_hint(scene, survey) {
         _ if scene.state.is_recovering() => String::new(),
-        hint if hint.is_empty() => "; otherwise see the plan of: spline cluster salvage".into(),
+        hint if hint.is_empty() => {
+            "; otherwise name the disks that are lost for good, if any, to: spline cluster salvage"
+                .into()
+        }
         hint => hint,
     };
     warn(

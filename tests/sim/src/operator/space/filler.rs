@@ -29,6 +29,10 @@ const DEPTH: usize = 16;
 /// Near the limit it writes so many parts after each pause.
 const SLOW_PARTS: u64 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
+/// Coding makes room again and again, so that would take too long. But a disk's spare must outlast
+/// some heartbeats: only those tell a leader that a follower fills faster than its own disk.
+const CODED_STEP: u64 = DEPTH as u64;
+const CODED_PAUSE: Duration = Duration::from_millis(200);
 /// Longer than a checkpoint and a heartbeat take.
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 
@@ -165,11 +169,11 @@ impl Filler {
 
         trace::event(format_args!("STEP {} takes all space", self.name));
         self.grow(LIMIT_SLOTS.saturating_sub(cluster.ownership.owned(self.account))).await;
-        // Coding makes room again and again, so small steps would take too long.
-        let step = if cluster.plan.codes { LIMIT_SLOTS / 4 } else { SLOW_PARTS };
+        let (step, pause) =
+            if cluster.plan.codes { (CODED_STEP, CODED_PAUSE) } else { (SLOW_PARTS, PAUSE) };
         loop {
             while self.grow(step).await {
-                sleep(PAUSE).await;
+                sleep(pause).await;
             }
             sleep(SETTLE_TIME).await;
             if !self.grow(1).await {

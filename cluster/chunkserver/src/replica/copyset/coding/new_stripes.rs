@@ -18,7 +18,7 @@ use crate::store::chunk_map::{PART_BLOCKS, PARTS, Parts, part_of};
 use crate::store::chunk_store::{NewStripe, Steps};
 use crate::store::part_hash::HashMethod;
 use crate::store::slabs::Demand;
-use crate::store::stripe::{FragmentId, Stripe, StripeId};
+use crate::store::stripe::{BlockSet, FragmentId, Stripe, StripeId};
 use crate::store::{MapId, StoreError};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
@@ -52,6 +52,8 @@ struct Rule {
     /// A member's disk is full, so any gain counts.
     is_urgent: bool,
     may_grow: bool,
+    /// Old stripes can not be deleted while a member lags, so new ones would only take space.
+    may_recode: bool,
     /// A replica transfer would begin again if a chunk got its first stripe.
     only_recodes: bool,
     excluded: usize,
@@ -89,6 +91,7 @@ impl NewStripes {
             cold: if is_urgent || order.is_short_of_space { Some(u64::MAX) } else { cold },
             is_urgent,
             may_grow: self.no_room.is_none(),
+            may_recode: !sweeper.has_backlog(),
             only_recodes: copyset.shared.is_sending(),
             excluded: leader.orders.excluded.len(),
         };
@@ -110,7 +113,10 @@ impl NewStripes {
                     return Err(failure);
                 }
             }
-            if begun.elapsed() > SLICE || (copyset.has_full_member() && !is_urgent) {
+            let is_outdated = (copyset.has_full_member() && !is_urgent)
+                || (copyset.shared.is_sending() && !rule.only_recodes)
+                || (sweeper.has_backlog() && rule.may_recode);
+            if begun.elapsed() > SLICE || is_outdated {
                 return Ok(true);
             }
         }
@@ -142,7 +148,7 @@ impl NewStripes {
         }
         due.sort_unstable();
 
-        if due.is_empty() {
+        if due.is_empty() && self.skipped.is_empty() && rule.may_recode {
             // Whatever overwrites still have, no coding brings back.
             leader.copyset.coding.give_back(lent);
         }
@@ -170,7 +176,8 @@ fn plan_of(leader: Leader<'_>, rule: Rule, chunk: ChunkId, only: Option<Parts>) 
     let plan = Plan::of(&copyset.shared.store.family(chunk), terms);
     let least = if rule.is_urgent || ignores_gain { 1 } else { GAIN_MIN };
     let is_due = plan.gain >= least || (ignores_gain && !plan.maps.is_empty());
-    let is_allowed = !orders.excludes(chunk.volume) && (plan.old.is_some() || !rule.only_recodes);
+    let is_allowed = !orders.excludes(chunk.volume)
+        && if plan.old.is_some() { rule.may_recode } else { !rule.only_recodes };
     (is_due && is_allowed && plan.rows().count() > 0).then_some(plan)
 }
 
@@ -197,7 +204,14 @@ async fn code(
     let fresh = read_confirmed(leader, source, plan.parts(), begun).await?;
     let plan = plan_of(leader, rule, chunk, Some(fresh.parts));
     let is_same_source = newest().is_some_and(|(id, _)| id == source);
-    let Some(plan) = plan.filter(|_| is_same_source) else { return Ok(false) };
+    let Some(mut plan) = plan.filter(|_| is_same_source) else { return Ok(false) };
+
+    // A repair turns zeros into holes, so a replica may lack a kept map that has nothing else.
+    let had_maps = !plan.maps.is_empty();
+    plan.maps.retain(|until, blocks| *until == MapId::LIVING || !fresh.are_zeros(blocks));
+    if had_maps && plan.maps.is_empty() {
+        return Ok(false);
+    }
 
     let old = match plan.old.filter(|_| plan.carried.count() > 0) {
         Some(old) => Some((old, stripes.load(&old, Positions::default()).await?.data)),
@@ -230,6 +244,13 @@ async fn code(
 struct FreshParts {
     parts: Parts,
     blocks: BTreeMap<u32, Bytes>,
+}
+
+impl FreshParts {
+    fn are_zeros(&self, blocks: &BlockSet) -> bool {
+        let mut named = self.blocks.iter().filter(|(block, _)| blocks.has(**block));
+        named.all(|(_, bytes)| bytes.iter().all(|byte| *byte == 0))
+    }
 }
 
 /// Reads those of the `parts` of a map that are sound, and the same on a peer.

@@ -23,6 +23,8 @@ const SWEEP_AFTER_CHANGES: Duration = Duration::from_secs(30);
 const SWEEP_SOON: Duration = Duration::from_secs(2);
 /// and without changes.
 const SWEEP_EVERY: Duration = Duration::from_hours(1);
+/// Most fragments that should wait for their deletion.
+const BACKLOG_FRAGMENTS: usize = 4 * SHARDS;
 
 /// What all shards have.
 pub(super) struct Listing {
@@ -99,6 +101,11 @@ impl Sweeper {
         self.garbage.entry(index).or_default().extend(fragments);
     }
 
+    /// Whether much garbage waits for a member.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.garbage.values().map(Vec::len).sum::<usize>() >= BACKLOG_FRAGMENTS
+    }
+
     /// Deletes the garbage of which all members know. The next sweep finds what a failure leaves.
     pub(super) async fn collect(&mut self, leader: Leader<'_>) {
         let synced = leader.copyset.synced_by_all();
@@ -149,14 +156,23 @@ impl Sweeper {
         }
 
         self.last = None;
-        let has_more = self.sweep(leader, stripes).await?;
+        let listing = Listing::of(stripes).await;
+        let named = leader.named_stripes().await?;
+        self.note_garbage(leader, &listing, &named);
+        let has_more = self.repair(leader, stripes, &listing, &named).await?;
+
+        // The store counts later, and would miss a stripe that comes and goes before it does.
+        let seen = Seen { stripes: named.len() as u64, ..seen };
         self.last = (!has_more).then(|| (Instant::now(), seen));
         Ok(has_more)
     }
 
-    async fn sweep(&mut self, leader: Leader<'_>, stripes: Stripes<'_>) -> Result<bool, Failure> {
-        let listing = Listing::of(stripes).await;
-        let named = leader.named_stripes().await?;
+    fn note_garbage(
+        &mut self,
+        leader: Leader<'_>,
+        listing: &Listing,
+        named: &BTreeMap<StripeId, Stripe>,
+    ) {
         let lists = listing.lists.iter().enumerate();
         let listed = lists.flat_map(|(at, list)| list.iter().flatten().map(move |id| (at, *id)));
         let is_unnamed = |&(position, id): &(usize, FragmentId)| {
@@ -170,8 +186,13 @@ impl Sweeper {
         self.garbage.retain(|_, fragments| !fragments.is_empty());
         self.has_changes = listing.silent.contains(&true);
         self.damaged.retain(|id| named.contains_key(id));
-
-        self.repair(leader, stripes, &listing, &named).await
+        tracing::debug!(
+            copyset = %leader.order.copyset,
+            stripes = named.len(),
+            garbage = self.garbage.values().map(Vec::len).sum::<usize>(),
+            silent = count(listing.silent),
+            "the shards are listed"
+        );
     }
 
     /// Repairs for a while, first the stripes that lack most. Returns whether some are left.
@@ -199,8 +220,11 @@ impl Sweeper {
 
         let (begun, mut outcome) = (Instant::now(), Ok(()));
         let mut left = Vec::new();
+        let waits = |id: &&StripeId| listing.obstacle(**id) == Some(StripeError::Unreachable);
+        let waiting = Vec::from_iter(named.keys().filter(waits).copied());
         let publish = |sweeper: &Self, stripes_left: &[(Stripe, bool)]| {
-            let lacks = |at: &usize| stripes_left.iter().any(|(it, _)| to_put(it.id)[*at]);
+            let unrepaired = || stripes_left.iter().map(|(it, _)| &it.id).chain(&waiting);
+            let lacks = |at: &usize| unrepaired().any(|id| to_put(*id)[*at]);
             let incomplete = (0..SHARDS).filter(lacks).map(|at| stripes.shards[at]).collect();
             let is_damaged = |id: &&StripeId| is_beyond_repair(id) || sweeper.damaged.contains(id);
             publish_findings(leader, incomplete, named.keys().filter(is_damaged).count());

@@ -191,7 +191,7 @@ fn golden_bytes_of_a_manifest_with_parts() {
     let bytes = manifest.encode(COPYSET);
     assert_eq!(
         bytes[..bytes.len() - 4],
-        [words(&[4, 4]), vec![0; 33], entries, vec![0, 5]].concat()
+        [words(&[4, 4]), vec![0; 33], entries, vec![0, 5], vec![0; 14]].concat()
     );
     assert_eq!(Manifest::decode(&bytes, COPYSET), Ok(manifest));
 }
