@@ -24,7 +24,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 34] = [
+const PARTS: [&str; 35] = [
     "replicated",
     "scale",
     "hosts",
@@ -47,6 +47,7 @@ const PARTS: [&str; 34] = [
     "salvage",
     "grey",
     "drain",
+    "coding",
     "migration",
     "cuts",
     "snapshots",
@@ -86,6 +87,7 @@ struct Args {
     /// sick disk, link or host, beside Ceph; needs root), upgrade (pauses of guests when the
     /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
+    /// coding (erasure coding beside replicas, and beside each --peer),
     /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
     /// layers (reads of a clone, beside Ceph), nbd-tls, backups, tenants, mirrors,
     /// files (a shared file system beside CephFS and MooseFS; needs root), many-files (needs root),
@@ -292,6 +294,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
         "salvage" => spline_bench::salvage::table(rounds),
         "grey" => grey::section(workload, &run),
         "drain" => drain::table(workload, span, rounds, watched),
+        "coding" => replicated::coding::section(&own, &args.peers, &run),
         "migration" => migration::section(args.upgrades),
         "cuts" => snapshots::cuts(args.upgrades),
         "snapshots" => replicated::snapshots::section(&builds, !args.no_ceph, workload, &run),

@@ -1,6 +1,7 @@
 //! Chunkservers under faults: damaged, full, swapped and lost disks, and their repair.
 
 mod cluster_status;
+mod coding;
 mod damaged_block;
 mod file_descriptor_limit;
 mod lost_replica;

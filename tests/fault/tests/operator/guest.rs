@@ -18,8 +18,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const BLOCK_BYTES: usize = 4096;
-/// Between two blocks, so that a move has several parts to copy.
-const STRIDE: u64 = 128 << 10;
+/// Between two blocks, so that a move has several parts to copy, and coding has whole rows.
+const STRIDE: u64 = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(10);
 /// The status of NVMe for a write without space.
 const CAPACITY_EXCEEDED: u16 = 0x81;

@@ -20,7 +20,8 @@ const REMAINS: [&str; 5] = [
 /// Parts of the names that the metadata server gives to copies, and to volumes that it has found.
 const MADE_UP: [&str; 3] = [".new-", ".old-", "found-"];
 
-const VOLUME_FIELDS: [&str; 5] = ["size_bytes", "limits", "protected", "labels", "kind"];
+const VOLUME_FIELDS: [&str; 6] =
+    ["size_bytes", "limits", "protected", "labels", "kind", "stays_replicated"];
 /// The switch of a move that keeps the name changes these.
 const PLACE_FIELDS: [&str; 3] = ["id", "pool", "key"];
 const TENANT_FIELDS: [&str; 5] = ["name", "max_bytes", "max_volumes", "pool", "key"];

@@ -57,6 +57,11 @@ mod soak {
     }
 
     #[test]
+    fn no_sequence_of_commands_loses_coded_data() -> anyhow::Result<()> {
+        run(Disks::Coded, soak_time(Duration::from_mins(2))?)
+    }
+
+    #[test]
     fn no_sequence_of_commands_on_full_disks_hangs_or_loses_data() -> anyhow::Result<()> {
         run(Disks::Small, soak_time(Duration::from_mins(2))?)
     }

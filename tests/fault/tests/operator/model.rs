@@ -6,7 +6,7 @@ use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
-pub(crate) const BLOCKS: usize = 8;
+pub(crate) const BLOCKS: usize = 32;
 const PUBLIC: &str = "public/";
 const TENANT: &str = "t/";
 /// The limit that admins set. The tenant sets lower ones.

@@ -33,6 +33,8 @@ pub(crate) enum Disks {
     Large,
     /// The operator fills them again and again.
     Small,
+    /// Six of them, whose pool codes what has not changed for a second.
+    Coded,
 }
 
 /// What a command has said if it has succeeded, or why it was refused.
@@ -42,6 +44,7 @@ impl Site {
     pub(crate) fn start(disks: Disks) -> anyhow::Result<Self> {
         let cluster = match disks {
             Disks::Large => Cluster::for_moves()?,
+            Disks::Coded => Cluster::for_moves_with_coding()?,
             Disks::Small => Cluster::for_moves_on_small_disks()?,
         };
         let cluster = cluster.with_certificate()?;

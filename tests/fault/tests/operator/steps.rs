@@ -41,7 +41,7 @@ const STEPS: [(u32, Step); 28] = [
     (2, Operator::roll_back),
     (2, Operator::clone_volume),
     (3, Operator::rename),
-    (3, Operator::configure),
+    (6, Operator::configure),
     (6, Operator::delete),
     (3, Operator::use_trash),
     (6, Operator::move_in_place),
@@ -114,7 +114,11 @@ impl Operator {
 
     pub(crate) fn summary(&self) -> String {
         let Self { count, story, space, successes, .. } = self;
-        format!("steps={count} commands={} {space} succeeded={successes:?}", story.len())
+        let coded_reads = self.site.cluster.metric_of_all("spline_chunkserver_coded_reads_total");
+        format!(
+            "steps={count} commands={} {space} coded_reads={coded_reads} succeeded={successes:?}",
+            story.len()
+        )
     }
 
     /// Reads every volume and snapshot, and then what is in the trash.
@@ -465,6 +469,11 @@ impl Operator {
             "volume set _ iops=5000",
             "volume resize _ +1M",
             "flatten _",
+            "volume set _ code=off",
+            "volume set _ code=pool",
+            "pool set default --code off",
+            "pool set default --code 4+2 --code-after 1s",
+            "pool set default --code 4+2 --code-after 1s",
         ]);
         self.attempt(&line.replace('_', &name))
     }

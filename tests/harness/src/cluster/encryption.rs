@@ -45,6 +45,23 @@ impl Cluster {
         Self::with_two_pools("class = \"ssd\"\ncapacity = \"256M\"\n", "capacity = \"256M\"\n")
     }
 
+    /// The same with six disks and three replicas in the pool `default`, which codes at once.
+    ///
+    /// # Errors
+    /// Names what did not start.
+    pub fn for_moves_with_coding() -> anyhow::Result<Self> {
+        let shape = Shape {
+            copysets: Some(2),
+            chunkservers: Some(6),
+            lease: "3s",
+            mds_config: "initial_chunkservers = 6\ntrash_time = \"1d\"\n",
+            chunkserver_config: "class = \"ssd\"\n",
+            ..Shape::default()
+        };
+        let cluster = Self::start_as(&shape)?.with_cold_pool()?.with_files("")?;
+        cluster.run("pool set default --code 4+2 --code-after 1s").map(|_| cluster)
+    }
+
     fn with_two_pools(chunkserver_config: &'static str, cold_config: &str) -> anyhow::Result<Self> {
         let shape = Shape {
             copysets: Some(2),

@@ -64,7 +64,7 @@ impl fmt::Display for Space {
 impl Operator {
     /// Called before each step.
     pub(super) fn change_fill(&mut self) -> anyhow::Result<()> {
-        if self.space.disks == Disks::Large {
+        if self.space.disks != Disks::Small {
             return Ok(());
         }
         if !self.space.ballast.is_empty() {
@@ -147,7 +147,7 @@ impl Operator {
 
     /// Fills all disks once more. Deleting must then make the cluster healthy and writable.
     pub(super) fn check_way_out(&mut self) -> anyhow::Result<()> {
-        if self.space.disks == Disks::Large {
+        if self.space.disks != Disks::Small {
             return Ok(());
         }
         ensure!(self.space.steps_with_ballast > 0, "no step has met a full disk, run for longer");
