@@ -37,13 +37,16 @@ pub enum Traffic {
     Guest,
     /// Work in the background.
     Background,
+    /// The same, but with a short answer. A connection runs on the thread that has made it, so one
+    /// that was shared with guests would cost each of their reads two wake-ups.
+    Listing,
 }
 
 impl Traffic {
     /// Longest wait for an answer. A guest's client tries again after two seconds.
     const fn limit(self) -> Duration {
         match self {
-            Self::Guest => Duration::from_millis(1500),
+            Self::Guest | Self::Listing => Duration::from_millis(1500),
             Self::Background => Duration::from_secs(10),
         }
     }

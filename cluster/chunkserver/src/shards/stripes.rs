@@ -309,7 +309,7 @@ impl Stripes<'_> {
         // It comes from memory, and a dead host must not hold up each turn of a rebuild for long.
         let (shard, none) = (self.shards[position], Bytes::new());
         let answer =
-            self.client.call(Traffic::Guest, self.copyset, shard, ShardOp::List, none).await?;
+            self.client.call(Traffic::Listing, self.copyset, shard, ShardOp::List, none).await?;
         Ok(decode_fragments(&answer).ok_or(Fault::Internal)?.into_iter().collect())
     }
 
