@@ -302,6 +302,25 @@ mod small_disks {
     }
 }
 
+/// One of three seeds has small disks.
+mod coding {
+    use super::*;
+
+    const FIRST: u64 = 6 << 32;
+    const SPARE_SEEDS: usize = 24;
+
+    #[test]
+    fn coded_data_is_read_and_filled_back() {
+        let seeds = (FIRST + 2..).step_by(3).take(SPARE_SEEDS);
+        reach_with(seeds, &["path.coded_read", "path.filled_bytes", "path.deleted_fragment"]);
+    }
+
+    #[test]
+    fn a_full_pool_takes_overwrites() {
+        reach_with((FIRST + 1..).step_by(3).take(SPARE_SEEDS), &["path.overwrite_wait"]);
+    }
+}
+
 mod soak {
     use super::*;
 

@@ -152,7 +152,7 @@ impl Bench {
             export.nebd.ask_to_end()?;
             export.nebd.wait_for_end(WORK_LIMIT)?;
             self.cluster.wait_until_closed(&name)?;
-            self.cluster.run(&format!("volume rm {name} --purge"))?;
+            self.cluster.run(&format!("volume rm {name} --purge --yes"))?;
             raw.push(self.code()?);
         }
 
@@ -167,26 +167,31 @@ impl Bench {
     fn lose_shard(&mut self) -> anyhow::Result<()> {
         let id = self.cluster.chunkserver_id(0)?.to_string();
         self.cluster.chunkservers[0].kill9()?;
-        self.cluster.wait_until_led()?;
-        self.compare_reads("the same reads with one shard down")?;
 
         // Replicas are rebuilt on the five others. Shards wait for a sixth disk.
         let lose = || self.cluster.run(&format!("cluster rm {id} --lost")).map(Some);
         wait_calmly("it to be down", WORK_LIMIT, lose)?;
         let replicas = self.rebuild("copysets")?;
+        self.compare_reads("the same reads with one shard down")?;
         self.cluster.add_chunkserver_in(1, "")?;
         let shards = self.rebuild("shards")?;
         self.row("rebuild, lost MB a second", &[shards], "replicas", &[replicas])
     }
 
-    /// Waits until no lost disk has any of this `kind`. Returns how fast the others have grown.
+    /// Waits until no lost disk has any of this `kind`. Returns how fast the others have grown,
+    /// until they did so for the last time: copysets without data take their time too.
     fn rebuild(&self, kind: &str) -> anyhow::Result<f64> {
         let (begun, before) = (Instant::now(), self.cluster.metric_of_all(USED));
+        let (mut most, mut taken) = (before, Duration::ZERO);
         wait_calmly("the rebuild", WORK_LIMIT, || {
+            let used = self.cluster.metric_of_all(USED);
+            if used > most {
+                (most, taken) = (used, begun.elapsed());
+            }
             let status = self.cluster.status_json()?;
             let mut disks = status["chunkservers"].as_array().context("no chunkservers")?.iter();
             Ok(disks.all(|disk| disk["state"] == "up" || disk[kind] == 0).then_some(()))
         })?;
-        Ok((self.cluster.metric_of_all(USED) - before) / 1e6 / begun.elapsed().as_secs_f64())
+        Ok((most - before) / 1e6 / taken.as_secs_f64())
     }
 }

@@ -110,7 +110,7 @@ fn coded_data_survives_two_disks_and_is_replicated_again() -> anyhow::Result<()>
 
     // Only snapshots still have a stripe.
     sh.script(
-        "spline volume rm copy --purge; spline snapshot rm vm@first; spline snapshot rm vm@second",
+        "spline volume rm copy --purge -y; spline snapshot rm vm@first -y; spline snapshot rm vm@second -y",
     )?;
     sh.until("cluster status", |status| list(&status["copysets"][0]["shards"]).is_empty())?;
     third.ensure_in(&sh.0, "vm")
