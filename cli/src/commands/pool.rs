@@ -36,7 +36,7 @@ pub(crate) enum PoolCommand {
     /// List the pools; spline df shows their space
     #[command(after_help = "Example:\n  spline pool ls")]
     Ls,
-    /// Change the replicas of a pool, whether it codes or encrypts, or the class of the pool default
+    /// Change a pool's replicas, whether it codes or encrypts, or the class of the pool default
     #[command(
         group = clap::ArgGroup::new("change").required(true),
         after_help = "Examples:\n  \

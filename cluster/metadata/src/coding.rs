@@ -128,7 +128,8 @@ impl MetaState {
         }
 
         let shards = &mut row.shards;
-        // An order that was decided on a newer table could leave out a position that this one needs.
+        // An order that was decided on a newer table could leave out a position that this one
+        // needs.
         let is_older = table.version < shards.table.version;
         if let Some(ended) = shards.change.take_if(|it| it.version <= table.version || is_older) {
             let refused = ended.new_shards().filter(|shard| table.has_passed(*shard));

@@ -11,8 +11,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Checks that all replicas and shards of these chunkservers, and of those that are drained already, have a
-/// place on the others.
+/// Checks that all replicas and shards of these chunkservers, and of those that are drained
+/// already, have a place on the others.
 ///
 /// # Errors
 /// What is lacking, with figures.

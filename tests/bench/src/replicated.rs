@@ -6,8 +6,8 @@
 //! kernel share the work differently in each system.
 //!
 //! `system` starts what is compared, with `peer` and `volumes`. `speed`, `counts` and `paused` each
-//! measure one table. [`clones`], [`coding`], [`layers`], [`scale`], [`snapshots`] and [`sustained`] are parts
-//! of their own.
+//! measure one table. [`clones`], [`coding`], [`layers`], [`scale`], [`snapshots`] and
+//! [`sustained`] are parts of their own.
 
 pub mod clones;
 pub mod coding;

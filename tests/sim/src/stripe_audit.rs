@@ -1,5 +1,5 @@
-//! Checks `fragments_before_finish` by the events of the chunkservers. A guest sees the harm only if
-//! two more fragments are lost in time.
+//! Checks `fragments_before_finish` by the events of the chunkservers. A guest sees the harm only
+//! if two more fragments are lost in time.
 
 use crate::{coverage, trace};
 use spline_types::coding::SHARDS;

@@ -157,7 +157,8 @@ pub(crate) struct Orders {
     pub scrub: ScrubRequest,
     /// How its copysets code, and the shards that it should hold.
     pub coding: CodingOrders,
-    /// Identify `book`, `assignments` and `coding`. A list is left out if the report had its digest.
+    /// Identify `book`, `assignments` and `coding`. A list is left out if the report had its
+    /// digest.
     pub digests: Digests,
     /// Copysets whose usage the next report must have whole.
     pub usage_wanted: Vec<CopysetId>,

@@ -1,8 +1,8 @@
 //! One chunk: where its blocks lie, their checksums, and what damage means.
 //!
 //! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it,
-//! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks, [`coding`] gives blocks
-//! to a stripe. Must not know: which copyset it belongs to, what a log is.
+//! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks, [`coding`] gives
+//! blocks to a stripe. Must not know: which copyset it belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
 //! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash

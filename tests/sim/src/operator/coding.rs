@@ -125,7 +125,8 @@ pub(super) async fn lose_shards(
     volumes: &mut Volumes,
     snapshots: &mut Snapshots,
 ) -> bool {
-    // The model forgets all snapshots, because a salvage changes those of a volume that is not intact.
+    // The model forgets all snapshots, because a salvage changes those of a volume that is not
+    // intact.
     for volume in Vec::from_iter(volumes.all()) {
         snapshots.forget(&volume).await;
     }

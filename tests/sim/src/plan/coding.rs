@@ -41,7 +41,8 @@ impl Plan {
         Self { server_steps: [self.server_steps.clone(), switches].concat(), ..self }
     }
 
-    /// Two disks are lost at once, or so many that a salvage is needed. Nothing else moves replicas.
+    /// Two disks are lost at once, or so many that a salvage is needed. Nothing else moves
+    /// replicas.
     fn with_lost_disks(self) -> Self {
         use {Fault::*, Step::*};
         let loss = if chance(0.3) { LoseTwoDisks } else { LoseShards };

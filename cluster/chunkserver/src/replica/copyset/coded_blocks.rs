@@ -4,50 +4,19 @@
 //! Called by the copyset. Must not know: how stripes are made or repaired.
 
 use super::Copyset;
-use super::reads::StripeReader;
+use super::reads::{CodedData, StripeReader};
 use crate::shards::stripes::{StripeError, Stripes};
 use crate::state_machine::command::Command;
 use crate::store::MapId;
 use crate::store::chunk_map::{parts_of, within};
 use crate::store::chunk_store::coded_edges;
 use crate::store::stripe::Coded;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use spline_types::coding::ShardTable;
-use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkCommand, ChunkId, ChunkRange, CloneBitmap, Fault, Unavailable};
 use std::ops::Range;
 
-const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 const LATER: Fault = Fault::Unavailable(Unavailable::Overloaded);
-
-/// The coded blocks of a range, in runs.
-pub struct CodedData {
-    /// What was asked for.
-    pub range: ChunkRange,
-    /// Its coded blocks.
-    pub runs: Vec<Range<u32>>,
-    /// The bytes of each run.
-    pub data: Vec<Bytes>,
-}
-
-impl CodedData {
-    /// Returns the bytes of the range, of which `slots` has all other blocks. It may be empty if
-    /// there are none.
-    pub(super) fn over(self, slots: &[Bytes]) -> Vec<Bytes> {
-        let Self { range, runs, mut data } = self;
-        let (start, end) = (range.offset() as usize, range.end() as usize);
-        let mut all = slots.concat();
-        for (run, data) in runs.iter().zip(&mut data) {
-            let first = run.start as usize * BLOCK;
-            data.truncate(end - first);
-            data.advance(start.saturating_sub(first));
-            if !all.is_empty() {
-                all[first.saturating_sub(start)..][..data.len()].copy_from_slice(data);
-            }
-        }
-        if all.is_empty() { data } else { vec![all.into()] }
-    }
-}
 
 impl StripeReader for Copyset {
     async fn read_coded(&self, coded: &Coded, range: ChunkRange) -> Result<CodedData, StripeError> {

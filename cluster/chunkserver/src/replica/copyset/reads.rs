@@ -4,19 +4,21 @@
 //! Called by the copyset. Must not know: leases, fences, repairing.
 
 use super::Outcome;
-pub use super::coded_blocks::CodedData;
 use crate::shards::stripes::StripeError;
 use crate::store::chunk_map::Map;
 use crate::store::chunk_store::ChunkView;
 use crate::store::stripe::Coded;
 use crate::store::{Chunk, ChunkStore, StoreError};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Extent, Fault, Invalid};
 use spline_wire::chunk_messages::encode_extents;
 use spline_wire::clone_payloads::encode_bitmap;
+use std::ops::Range;
 
 /// How often a read starts again because its map was replaced meanwhile.
 const TRIES: usize = 4;
+const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 
 /// Why this replica has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +29,35 @@ pub enum ReadError {
     /// Coded blocks can not be read.
     #[error(transparent)]
     Stripe(StripeError),
+}
+
+/// The coded blocks of a range, in runs.
+pub struct CodedData {
+    /// What was asked for.
+    pub range: ChunkRange,
+    /// Its coded blocks.
+    pub runs: Vec<Range<u32>>,
+    /// The bytes of each run.
+    pub data: Vec<Bytes>,
+}
+
+impl CodedData {
+    /// Returns the bytes of the range, of which `slots` has all other blocks. It may be empty if
+    /// there are none.
+    fn over(self, slots: &[Bytes]) -> Vec<Bytes> {
+        let Self { range, runs, mut data } = self;
+        let (start, end) = (range.offset() as usize, range.end() as usize);
+        let mut all = slots.concat();
+        for (run, data) in runs.iter().zip(&mut data) {
+            let first = run.start as usize * BLOCK;
+            data.truncate(end - first);
+            data.advance(start.saturating_sub(first));
+            if !all.is_empty() {
+                all[first.saturating_sub(start)..][..data.len()].copy_from_slice(data);
+            }
+        }
+        if all.is_empty() { data } else { vec![all.into()] }
+    }
 }
 
 /// Where coded blocks come from: the shards, or in tests a model of them.

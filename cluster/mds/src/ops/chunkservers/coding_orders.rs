@@ -14,7 +14,8 @@ use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId};
 use std::time::Instant;
 
-/// From this fill of a member's disk on, all data counts as cold. That is before the trash is purged.
+/// From this fill of a member's disk on, all data counts as cold. That is before the trash is
+/// purged.
 const ALL_COLD_PERCENT: u128 = 85;
 
 /// The orders for chunkserver `id`.

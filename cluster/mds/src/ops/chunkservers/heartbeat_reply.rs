@@ -111,7 +111,8 @@ pub(crate) struct Orders {
     pub coding: CodingOrders,
     /// The chunkserver has `coding` already.
     pub knows_coding: bool,
-    /// Identify `book`, `assignments` and `coding`. A list is empty if the chunkserver has it already.
+    /// Identify `book`, `assignments` and `coding`. A list is empty if the chunkserver has it
+    /// already.
     pub digests: Digests,
     /// Copysets whose usage its next report must have whole.
     pub usage_wanted: Vec<CopysetId>,

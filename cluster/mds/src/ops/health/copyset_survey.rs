@@ -291,8 +291,8 @@ impl Survey {
         self.copysets.iter().filter(|health| is_so(health)).count()
     }
 
-    /// Whether a copyset without a quorum has a member on one of these chunkservers, or one with too
-    /// few shards a shard.
+    /// Whether a copyset without a quorum has a member on one of these chunkservers, or one with
+    /// too few shards a shard.
     pub(super) fn needs(&self, disks: &[ChunkserverId]) -> bool {
         let mut stuck = self.copysets.iter().filter(|it| !is_majority(it.living, it.members.len()));
         let unreadable = self.copysets.iter().filter(|health| health.shards.waits());

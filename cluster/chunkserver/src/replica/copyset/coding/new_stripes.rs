@@ -38,7 +38,8 @@ const SKIP_FOR: Duration = Duration::from_secs(60);
 const NO_GROWTH_FOR: Duration = Duration::from_secs(10);
 /// The chunks are searched at most so often, unless a disk is full.
 const SEARCH_EVERY: Duration = Duration::from_secs(2);
-/// How long a peer may take to apply the entry that has begun the stripe, and how often it is asked.
+/// How long a peer may take to apply the entry that has begun the stripe, and how often it is
+/// asked.
 const PEER_WAIT: Duration = Duration::from_secs(1);
 const PEER_LOOK_EVERY: Duration = Duration::from_millis(5);
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;

@@ -1,5 +1,5 @@
-//! Compares the shards with the maps: repairs the fragments that are missing or damaged, and deletes
-//! those that no map names.
+//! Compares the shards with the maps: repairs the fragments that are missing or damaged, and
+//! deletes those that no map names.
 //!
 //! `named_is_kept`: the shards are listed before an entry cancels the pending stripe, so no listed
 //! fragment gets a name later. And a fragment is deleted only when all members have the entries
