@@ -13,6 +13,8 @@ use std::path::Path;
 
 /// Most chunkservers that share a disk.
 pub(super) const SHARES_MAX: u8 = 16;
+/// The kind of the warning about copysets with fewer than four shards.
+const SHARDS_UNAVAILABLE: &str = "shards_unavailable";
 
 /// What chunkservers have left on a disk.
 #[derive(Default)]
@@ -138,9 +140,12 @@ impl FormerUse {
             }
         };
 
+        // Only the warning tells of shards that are lost on running disks.
+        let lacks_shards = status.warnings.iter().any(|it| it.kind.as_str() == SHARDS_UNAVAILABLE);
         let needs_shard = |copyset: &Copyset| {
             let may_hold = copyset.shards.iter().any(|id| may_be_any || own.contains(id));
-            may_hold && copyset.shards.iter().filter(helps).count() < DATA_FRAGMENTS
+            may_hold
+                && (lacks_shards || copyset.shards.iter().filter(helps).count() < DATA_FRAGMENTS)
         };
 
         match status.copysets.iter().filter(needs_disk).count() {

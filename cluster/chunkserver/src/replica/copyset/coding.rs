@@ -120,6 +120,11 @@ impl CodingProgress {
         self.wake.notify_one();
     }
 
+    /// Notes an overwrite that needed no spare slots.
+    pub(super) fn end_waiting(&self) {
+        self.state.lock().waiting = None;
+    }
+
     /// Notes an overwrite without slots. Returns false if coding has not made room in time.
     pub(super) fn may_wait(&self, now: Instant) -> bool {
         let waiting = &mut self.state.lock().waiting;
@@ -376,5 +381,8 @@ mod tests {
         progress.lend(1);
         assert_eq!([101, 150, 161].map(may_wait), [true, true, false]);
         assert!(may_wait(300), "another series");
+        assert!(may_wait(350));
+        progress.end_waiting();
+        assert!(may_wait(370));
     }
 }

@@ -187,6 +187,9 @@ impl Copyset {
         }
         match reserved {
             Ok(reservation) => {
+                if is_lent {
+                    self.coding.end_waiting();
+                }
                 self.note_reserve_taken(command, priority, facts, lasting);
                 for voter in fuller {
                     self.server.space.lock().note_admitted(voter.disk, lasting, Instant::now());

@@ -47,13 +47,13 @@ impl Endangered {
     ) -> Self {
         let mut ended = Self { copysets: BTreeSet::new(), missing: BTreeSet::new() };
         for (id, row) in lost.iter().flat_map(|id| state.shards_of(*id)) {
-            let is_lost = |shard| {
-                let shard_state = topology.shard_state(state, id, shard, now);
-                matches!(shard_state, ShardState::Lost | ShardState::Incomplete)
-            };
+            let state_of = |shard| topology.shard_state(state, id, shard, now);
+            let is_lost = |shard| state_of(shard) == ShardState::Lost;
             let leaves = |shard: ShardId| lost.contains(&shard.chunkserver);
+            let may_lack = |shard| leaves(shard) || state_of(shard) == ShardState::Incomplete;
             if topology.may_have_stripes(id, row, now)
-                && !row.shards.table.can_spare(leaves, is_lost)
+                && row.shards.table.iter().any(|shard| leaves(shard) && !is_lost(shard))
+                && !row.shards.table.can_spare(may_lack, is_lost)
             {
                 let missing = row.shards.table.iter().filter(|it| leaves(*it) || is_lost(*it));
                 let missing =

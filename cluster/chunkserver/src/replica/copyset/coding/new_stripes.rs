@@ -149,7 +149,8 @@ impl NewStripes {
         }
         due.sort_unstable();
 
-        if due.is_empty() && self.skipped.is_empty() && rule.may_recode {
+        let is_held_up = !self.skipped.is_empty() || !rule.may_recode;
+        if due.is_empty() && !(is_held_up && leader.copyset.has_full_member()) {
             // Whatever overwrites still have, no coding brings back.
             leader.copyset.coding.give_back(lent);
         }

@@ -179,7 +179,7 @@ impl Sweeper {
             !named.contains_key(&id.stripe) || id != fragment_at(id.stripe, position)
         };
 
-        // Garbage that waits is listed again. It keeps its earlier index, or it might wait for ever.
+        // Garbage that waits is listed again. With a later index, it might wait for ever.
         let waiting = BTreeSet::from_iter(self.garbage.values().flatten().copied());
         let garbage = listed.filter(is_unnamed).filter(|it| !waiting.contains(it));
         self.garbage.entry(leader.begun()).or_default().extend(garbage);
