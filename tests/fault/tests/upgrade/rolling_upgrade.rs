@@ -114,7 +114,7 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     wait_until_healthy(cluster)?;
     // It has made checkpoints when it stopped.
     let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;
-    ensure!(version == 5, "checkpoints are written in version {version}");
+    ensure!(version == 6, "checkpoints are written in version {version}");
 
     restart(&mut cluster.gateway, false)?;
     cluster
