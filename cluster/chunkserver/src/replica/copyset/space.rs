@@ -27,6 +27,8 @@ const TENANT_DISCARD_SLOTS: u64 = 4096;
 const OVERWRITE_SLOTS: u64 = 64;
 /// On a small disk, the overwrites of so many copysets must fit into what discards may take.
 const OVERWRITING_COPYSETS: u64 = 8;
+/// A shorter discard seldom frees rows of a stripe, and a series of them must not hold guests.
+const FREEING_DISCARD_BYTES: u32 = 1 << 20;
 /// How long a piece of a large overwrite waits for that, and how often it looks. If the change were
 /// sent again instead, its first pieces would be coded again by then.
 const PIECE_WAIT: Duration = Duration::from_secs(5);
@@ -306,8 +308,10 @@ impl Copyset {
 
         let store = &self.shared.store;
         let has_work = store.ending() > 0 || store.may_have_dead() || store.has_unmerged();
-        let has_stripes = self.shared.shards().shards.is_some();
-        if has_work || has_stripes || matches!(command, Command::DeleteVolume(_)) {
+        let is_small =
+            matches!(command, Command::Chunk(it) if it.range.length() < FREEING_DISCARD_BYTES);
+        let may_free_rows = !is_small && self.shared.shards().shards.is_some();
+        if has_work || may_free_rows || matches!(command, Command::DeleteVolume(_)) {
             self.note_freeing();
         }
     }
