@@ -50,7 +50,7 @@ impl ShardTable {
         self.shards.into_iter().flatten()
     }
 
-    /// The table after a change; `None` if it has had that one or a newer one. A change that does
+    /// The table after a change; `None` unless the change has a higher version. A change that does
     /// not fit, because it was decided on an older table, only raises the version.
     pub fn after(&self, change: &ShardChange) -> Option<Self> {
         let version = Some(change.version).filter(|version| *version > self.version)?;

@@ -141,8 +141,8 @@ pub fn peeked(&ChunkCommand { chunk, view, .. }: &ChunkCommand) -> MapId {
     if view.snapshot { MapId { chunk, until: view.era } } else { chunk.into() }
 }
 
-/// Reads slots for a peer, whatever the clone bitmap says. `None` if the map is not kept here, not
-/// yet or no longer.
+/// Reads slots for a peer, whatever the clone bitmap says. `None` if this replica does not keep the
+/// map at present.
 ///
 /// # Errors
 /// As [`Chunk::read`].

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A read goes on without a shard that takes so many times as long as usual,
+/// A read asks the other shards after this multiple of a disk's usual latency,
 const PATIENCE_FACTOR: u32 = 4;
 /// but not before this time, in which a busy disk often stalls,
 const PATIENCE_MIN: Duration = Duration::from_millis(20);

@@ -216,7 +216,7 @@ impl ShardStore {
             }
         };
 
-        // It holds slots on its way, so it goes on if the caller stops waiting.
+        // The change holds slots, so its own task ends it even if the caller stops waiting.
         let done = self.disk.io.runtime().spawn(change).await.map_err(|_| LATER)?;
         done.map(|()| Vec::new())
     }

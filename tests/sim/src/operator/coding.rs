@@ -133,7 +133,7 @@ pub(super) async fn lose_shards(
     volumes.wait_until_opened().await;
     let Ok((copyset, mut members, others)) = survey(calls, servers).await else { return false };
 
-    // Coding goes on without a member only if that has no shard.
+    // Coding pauses while a shard is down, so the member that lags must hold no shard.
     let laggard = members.iter().position(|it| !copyset.shards.contains(&it.id));
     let laggard = laggard.filter(|_| chance(0.7)).map(|at| members.remove(at));
     let lost = match &laggard {

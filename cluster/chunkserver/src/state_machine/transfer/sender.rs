@@ -6,9 +6,9 @@
 //! A *plain* chunk, without eras, clone bitmap and stripe, is read as it is when its turn comes,
 //! because the log is applied again on top. For the others that is wrong: an entry may keep a map,
 //! or skip what is covered. Their slots get a name until they are sent, so that writes go to other
-//! slots meanwhile (`one_name_to_change`). The first cut of a volume ends a transfer that has yet
-//! to read it; the next one goes on. So does the first stripe of any chunk, and a guest that needs
-//! the space of those [`Pins`].
+//! slots meanwhile (`one_name_to_change`). Three things restart a transfer: the first cut of a
+//! volume that is not read yet, the first stripe of any chunk, and a guest that needs the space of
+//! those [`Pins`].
 //!
 //! Blocks that do not match their checksums are repaired before they are sent, if that is possible.
 

@@ -1,7 +1,7 @@
 //! Carries out a change of the shards: fills each new shard, from the old one or by decoding, and
 //! then logs the table. The first placement, a rebuild, a drain and balancing are all this.
 //!
-//! What a new shard has is found by listing it, so any later leader goes on from there.
+//! A new leader lists the new shard, and puts only the fragments that are still missing.
 
 use super::sweep::{Listing, fragment_at, fragment_bytes};
 use super::{Failure, Leader, SLICE};
