@@ -1,6 +1,7 @@
 //! Guests that write and read all the time, and compare with the model.
 
 use crate::model::{BLOCKS, Content, Disk};
+use crate::site::Disks;
 use anyhow::{Context, anyhow, ensure};
 use spline_fault::free_space::FreeSpace;
 use spline_fault::nvme_load::optimized;
@@ -21,11 +22,21 @@ const BLOCK_BYTES: usize = 4096;
 /// Between two blocks, so that a move has several parts to copy, and coding has whole rows.
 const STRIDE: u64 = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(10);
+/// Without coding, guests use only the first blocks, so that they often meet the same one.
+const BUSY_BLOCKS: usize = 32;
+/// With coding, most writes go to the first 512 KiB, the unit in which data becomes cold.
+const HOT_BLOCKS: usize = 8;
+/// The chance of a write to go anywhere: enough to have stripes replaced again and again.
+const SCATTER_CHANCE: f64 = 0.1;
+/// The share of an empty disk that is written at once. The rest are holes in its stripe.
+const FILLED_SHARE: f64 = 0.9;
 /// The status of NVMe for a write without space.
 const CAPACITY_EXCEEDED: u16 = 0x81;
 
 /// No two writes of a run have the same.
 static NEXT_STAMP: AtomicU64 = AtomicU64::new(1);
+/// How many blocks were compared with the model.
+pub(crate) static CHECKED: AtomicU64 = AtomicU64::new(0);
 
 /// Where a guest finds its disk.
 #[derive(Clone, Debug)]
@@ -112,6 +123,7 @@ impl Device {
 
     fn check(&mut self, block: usize, content: &Content) -> anyhow::Result<()> {
         let data = self.read(block)?;
+        CHECKED.fetch_add(1, SeqCst);
         let (found, expected) = (u64::from_le_bytes(data[..8].try_into()?), content.stamps[block]);
         ensure!(
             data == bytes(expected),
@@ -125,9 +137,33 @@ impl Device {
         (0..BLOCKS).try_for_each(|block| self.check(block, content))
     }
 
-    fn work(&mut self, disk: &Disk, free_space: &FreeSpace) -> anyhow::Result<()> {
-        let (mut content, stamp) = (disk.lock(), NEXT_STAMP.fetch_add(1, SeqCst));
-        let (block, sent) = (rand::random_range(0..BLOCKS), Instant::now());
+    /// Thinly written data is never coded.
+    fn fill_if_empty(&mut self, content: &mut Content, space: &FreeSpace) -> anyhow::Result<()> {
+        if content.stamps != [0; BLOCKS] {
+            return Ok(());
+        }
+        let mut blocks = (0..BLOCKS).filter(|_| rand::random_bool(FILLED_SHARE));
+        blocks.try_for_each(|block| self.write(block, content, space))
+    }
+
+    fn work(&mut self, disk: &Disk, disks: Disks, free_space: &FreeSpace) -> anyhow::Result<()> {
+        let (written, read) = match disks {
+            Disks::Coded if rand::random_bool(SCATTER_CHANCE) => (BLOCKS, BLOCKS),
+            Disks::Coded => (HOT_BLOCKS, BLOCKS),
+            Disks::Large | Disks::Small => (BUSY_BLOCKS, BUSY_BLOCKS),
+        };
+        let mut content = disk.lock();
+        self.write(rand::random_range(0..written), &mut content, free_space)?;
+        self.check(rand::random_range(0..read), &content)
+    }
+
+    fn write(
+        &mut self,
+        block: usize,
+        content: &mut Content,
+        free_space: &FreeSpace,
+    ) -> anyhow::Result<()> {
+        let (stamp, sent) = (NEXT_STAMP.fetch_add(1, SeqCst), Instant::now());
         let is_written = self.transfer(block, &mut bytes(stamp), true)?;
         ensure!(
             is_written || free_space.excuses(sent),
@@ -138,7 +174,7 @@ impl Device {
         if is_written || self.read(block)? == bytes(stamp) {
             content.stamps[block] = stamp;
         }
-        self.check(rand::random_range(0..BLOCKS), &content)
+        Ok(())
     }
 }
 
@@ -172,6 +208,7 @@ impl Guest {
         host: usize,
         address: Address,
         disk: Disk,
+        disks: Disks,
         free_space: Arc<FreeSpace>,
     ) -> anyhow::Result<Self> {
         let (rounds, stops) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -180,8 +217,11 @@ impl Guest {
         let thread = std::thread::spawn(move || {
             let mut device = Device::open(&at)?;
             device.check_all(&own.lock())?;
+            if disks == Disks::Coded {
+                device.fill_if_empty(&mut own.lock(), &free_space)?;
+            }
             while !stopped.load(SeqCst) {
-                device.work(&own, &free_space)?;
+                device.work(&own, disks, &free_space)?;
                 counted.fetch_add(1, SeqCst);
                 std::thread::sleep(PAUSE);
             }

@@ -6,18 +6,25 @@ use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
-pub(crate) const BLOCKS: usize = 32;
+/// They fill a volume of 6 MiB. With a third of them, a stripe would hardly ever gain enough.
+pub(crate) const BLOCKS: usize = 96;
 const PUBLIC: &str = "public/";
 const TENANT: &str = "t/";
 /// The limit that admins set. The tenant sets lower ones.
 pub(crate) const IMPOSED_IOPS: u64 = 5000;
 
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Content {
     /// That of each block; 0 if it was never written.
     pub(crate) stamps: [u64; BLOCKS],
     /// The blocks then lie in a file.
     pub(crate) is_file_system: bool,
+}
+
+impl Default for Content {
+    fn default() -> Self {
+        Self { stamps: [0; BLOCKS], is_file_system: false }
+    }
 }
 
 /// What a guest takes for its disk, wherever it has moved. A guest locks it for each request.

@@ -1,9 +1,10 @@
 //! What the operator does.
 
+mod coding;
 mod space;
 mod tenant;
 
-use crate::guest::{Address, Guest, verify};
+use crate::guest::{Address, CHECKED, Guest, verify};
 use crate::listings::Listings;
 use crate::model::{Content, Disk, Done, Model, owner_of};
 use crate::site::{Disks, ROOMY, Said, Site};
@@ -19,6 +20,7 @@ use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nvme::Path;
 use spline_harness::wait_until;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// So few that they are reused all the time. Some belong to the tenant `t`, or are public.
 const NAMES: [&str; 6] = ["a", "b", "c", "t/a", "t/b", "public/a"];
@@ -68,6 +70,8 @@ pub(crate) struct Operator {
     site: Site,
     model: Model,
     space: Space,
+    /// Those that chunkservers had counted when they were killed.
+    earlier_coded_reads: u64,
     random: StdRng,
     /// Makes the names of snapshots and keys.
     count: u64,
@@ -91,6 +95,7 @@ impl Operator {
             site,
             model,
             space,
+            earlier_coded_reads: 0,
             random,
             count,
             token,
@@ -103,6 +108,7 @@ impl Operator {
         let (_, step) = *STEPS.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
         self.count += 1;
         self.change_fill()?;
+        self.resume_coding()?;
         step(self)?;
         self.guests.iter_mut().try_for_each(Guest::ensure_writes)
     }
@@ -114,9 +120,10 @@ impl Operator {
 
     pub(crate) fn summary(&self) -> String {
         let Self { count, story, space, successes, .. } = self;
-        let coded_reads = self.site.cluster.metric_of_all("spline_chunkserver_coded_reads_total");
+        let (checked, coded_reads) = (CHECKED.load(SeqCst), self.coded_reads());
         format!(
-            "steps={count} commands={} {space} coded_reads={coded_reads} succeeded={successes:?}",
+            "steps={count} commands={} {space} checked={checked} coded_reads={coded_reads} \
+             succeeded={successes:?}",
             story.len()
         )
     }
@@ -141,7 +148,7 @@ impl Operator {
         for (snapshot, content) in self.model.snapshots.clone() {
             self.verify(&self.full_name(&snapshot)?, content)?;
         }
-        Ok(())
+        self.ensure_coded_reads()
     }
 
     fn verify(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
@@ -286,7 +293,7 @@ impl Operator {
     fn create(&mut self) -> anyhow::Result<()> {
         let (name, flags) = (self.new_name(), self.pick(&["", "", " --encrypt", " --pool cold"]));
         let line =
-            if self.random.random_bool(0.2) { "fs create _ 1G" } else { "volume create _ 2M" };
+            if self.random.random_bool(0.2) { "fs create _ 1G" } else { "volume create _ 6M" };
         self.attempt(&(line.replace('_', name) + flags))
     }
 
@@ -327,7 +334,8 @@ impl Operator {
         address: Address,
         disk: Disk,
     ) -> anyhow::Result<()> {
-        self.guests.push(Guest::start(name, host, address, disk, self.space.free_space())?);
+        let (disks, free_space) = (self.space.disks, self.space.free_space());
+        self.guests.push(Guest::start(name, host, address, disk, disks, free_space)?);
         Ok(())
     }
 
@@ -472,8 +480,7 @@ impl Operator {
             "volume set _ code=off",
             "volume set _ code=pool",
             "pool set default --code off",
-            "pool set default --code 4+2 --code-after 1s",
-            "pool set default --code 4+2 --code-after 1s",
+            coding::TURN_ON,
         ]);
         self.attempt(&line.replace('_', &name))
     }
@@ -542,7 +549,7 @@ impl Operator {
 
         self.move_from(&name)?;
         self.attempt(&format!("volume rm {name} --yes --snapshots keep"))?;
-        self.attempt(&format!("volume create {name} 2M"))?;
+        self.attempt(&format!("volume create {name} 6M"))?;
         self.export(&name, host, kind)
     }
 
@@ -626,7 +633,11 @@ impl Operator {
             "upgrade" => hosts[host].upgrade(),
             "file server" => file_servers[host].restart(),
             "metadata" => cluster.mds.restart(),
-            "chunkserver" => cluster.chunkservers[host].restart(),
+            "chunkserver" => {
+                self.earlier_coded_reads +=
+                    cluster.metric(host, coding::READS).unwrap_or(0.0) as u64;
+                cluster.chunkservers[host].restart()
+            }
             _ => portal.kill_with_nebds().and_then(|()| portal.start()),
         }
     }

@@ -31,7 +31,7 @@ const NEWS_DELAY: Duration = Duration::from_secs(5);
 
 /// How full the disks are, and have been.
 pub(super) struct Space {
-    disks: Disks,
+    pub(super) disks: Disks,
     free_space: Arc<FreeSpace>,
     /// The volumes that fill them now.
     ballast: Vec<String>,

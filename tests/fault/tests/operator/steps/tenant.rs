@@ -26,7 +26,7 @@ impl Operator {
         let (name, other) = (NAMES[first], NAMES[1 - first]);
         self.make_room()?;
         if !self.model.volumes.contains_key(name) {
-            self.attempt(&format!("volume create {name} 2M"))?;
+            self.attempt(&format!("volume create {name} 6M"))?;
         }
         if self.random.random_bool(0.7) {
             self.attempt(&format!("volume rm {other} --yes --snapshots keep"))?;

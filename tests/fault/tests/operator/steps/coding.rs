@@ -1,0 +1,37 @@
+//! How the operator keeps data coded, and shows that the run has read such data.
+
+use super::Operator;
+use crate::guest::CHECKED;
+use crate::site::Disks;
+use anyhow::ensure;
+use rand::RngExt;
+use std::sync::atomic::Ordering::SeqCst;
+
+pub(super) const TURN_ON: &str = "pool set default --code 4+2 --code-after 1s";
+pub(super) const READS: &str = "spline_chunkserver_coded_reads_total";
+/// The chance of a step to begin by turning coding on, so that it is never off for long.
+const RESUME_CHANCE: f64 = 0.15;
+/// The fewest coded reads for 100 checked blocks. Far below the usual, because runs differ.
+const CODED_PERCENT_MIN: u64 = 2;
+
+impl Operator {
+    /// Called before each step.
+    pub(super) fn resume_coding(&mut self) -> anyhow::Result<()> {
+        let resumes = self.space.disks == Disks::Coded && self.random.random_bool(RESUME_CHANCE);
+        if resumes { self.attempt(TURN_ON) } else { Ok(()) }
+    }
+
+    pub(super) fn coded_reads(&self) -> u64 {
+        self.earlier_coded_reads + self.site.cluster.metric_of_all(READS) as u64
+    }
+
+    pub(super) fn ensure_coded_reads(&self) -> anyhow::Result<()> {
+        let is_enough = || self.coded_reads() * 100 > CHECKED.load(SeqCst) * CODED_PERCENT_MIN;
+        ensure!(
+            self.space.disks != Disks::Coded || is_enough(),
+            "hardly any coded data was read, so the run proves little: {}",
+            self.summary()
+        );
+        Ok(())
+    }
+}
