@@ -73,6 +73,7 @@ states! {
     /// Those kinds of warnings on which programs act.
     WarningKind {
         Recovering = "recovering", GuestWaits = "guest_waits", TrashPurged = "trash_purged",
+        ShardsUnavailable = "shards_unavailable",
     }
     /// The part of a metadata server in its group.
     MemberRole { Leader = "leader", Follower = "follower", Learner = "learner" }

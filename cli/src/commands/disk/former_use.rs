@@ -13,8 +13,6 @@ use std::path::Path;
 
 /// Most chunkservers that share a disk.
 pub(super) const SHARES_MAX: u8 = 16;
-/// The kind of the warning about copysets with fewer than four shards.
-const SHARDS_UNAVAILABLE: &str = "shards_unavailable";
 
 /// What chunkservers have left on a disk.
 #[derive(Default)]
@@ -141,7 +139,8 @@ impl FormerUse {
         };
 
         // Only the warning tells of shards that are lost on running disks.
-        let lacks_shards = status.warnings.iter().any(|it| it.kind.as_str() == SHARDS_UNAVAILABLE);
+        let lacks_shards =
+            status.warnings.iter().any(|it| it.kind == WarningKind::ShardsUnavailable);
         let needs_shard = |copyset: &Copyset| {
             let may_hold = copyset.shards.iter().any(|id| may_be_any || own.contains(id));
             may_hold
@@ -183,4 +182,74 @@ impl FormerUse {
 
 fn is_recovering(status: &ClusterStatus) -> bool {
     status.warnings.iter().any(|warning| warning.kind == WarningKind::Recovering)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_rpc::mds as pb;
+
+    /// One copyset with replicas on chunkservers 1 to 3, and shards on 1 to 6. Number 7 has none.
+    fn status(down: &[u32], warnings: &[&str]) -> ClusterStatus {
+        let server = |id| {
+            let state = if down.contains(&id) { ServerState::Down } else { ServerState::Up };
+            Chunkserver { id, state, ..Chunkserver::default() }
+        };
+        let copyset = Copyset {
+            members: vec![1, 2, 3],
+            shards: (1..=6).collect(),
+            state: CopysetState::Healthy,
+            ..pb::CopysetStatus::default().into()
+        };
+        let warning =
+            |kind: &&str| pb::Warning { kind: (*kind).into(), ..Default::default() }.into();
+        ClusterStatus {
+            chunkservers: (1..=7).map(server).collect(),
+            copysets: vec![copyset],
+            warnings: warnings.iter().map(warning).collect(),
+            ..pb::StatusReply::default().into()
+        }
+    }
+
+    fn disk_of(ids: &[u32]) -> FormerUse {
+        let identity = |id: &u32| Identity {
+            format: 1,
+            store_uuid: String::new(),
+            chunkserver_id: *id,
+            cluster_id: String::new(),
+            election_max_ms: 0,
+            replaces: String::new(),
+        };
+        FormerUse { identities: ids.iter().map(identity).collect(), is_uncertain: false }
+    }
+
+    #[track_caller]
+    fn is_refused(disk: &FormerUse, down: &[u32], warnings: &[&str]) -> bool {
+        let objection = disk.objection(&status(down, warnings));
+        objection.inspect(|why| assert!(why.contains("fewer than four shards"), "{why}")).is_some()
+    }
+
+    #[test]
+    fn a_shard_is_wiped_only_while_four_others_are_up() {
+        assert!(!is_refused(&disk_of(&[6]), &[5, 6], &["last_shards"]));
+        assert!(is_refused(&disk_of(&[6]), &[4, 5, 6], &[]));
+        assert!(is_refused(&disk_of(&[5, 6]), &[4], &[]), "its own shards do not count");
+        assert!(is_refused(&disk_of(&[6]), &[6], &["shards_unavailable"]));
+    }
+
+    #[test]
+    fn a_disk_of_unknown_identity_may_have_a_missing_shard() {
+        for disk in [FormerUse { is_uncertain: true, ..FormerUse::default() }, disk_of(&[8])] {
+            assert!(!is_refused(&disk, &[5, 6], &[]));
+            assert!(is_refused(&disk, &[4, 5, 6], &[]));
+            assert!(is_refused(&disk, &[], &["shards_unavailable"]));
+        }
+    }
+
+    #[test]
+    fn a_disk_without_shards_is_wiped_although_shards_are_missing() {
+        for disk in [disk_of(&[7]), FormerUse::default()] {
+            assert!(!is_refused(&disk, &[4, 5, 6, 7], &["shards_unavailable"]));
+        }
+    }
 }
