@@ -82,3 +82,54 @@ impl Endangered {
         )))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::register_chunkserver;
+    use spline_metadata::command::coding::{CodingCommand, ReportedShards};
+    use spline_metadata::command::{Command, Members};
+    use spline_scheduler::topology::{Heartbeat, ReplicaReport};
+    use spline_types::Level;
+    use spline_types::coding::{CodingReport, ShardTable};
+    use std::time::Duration;
+
+    /// Whether a copyset with shards on chunkservers 1 to 6 needs the last, which is down.
+    fn needs_sixth(incomplete: &[u32], also_down: &[u32], stripes: u64) -> bool {
+        let (id, copyset) = (ChunkserverId::new, CopysetId::new(1));
+        let shard = |number| ShardId { chunkserver: id(number), number: 1 };
+        let table = ShardTable { version: 1, shards: Some([1, 2, 3, 4, 5, 6].map(shard)) };
+
+        let mut state = MetaState::default();
+        let mut apply = |command| drop(state.apply(&command).expect("is applied"));
+        apply(Command::RaiseLevel { level: Level::CODING, force: false });
+        (1..=6).for_each(|it| {
+            apply(register_chunkserver(&format!("s{it}"), &format!("h{it}:1"), "z"))
+        });
+        apply(Command::CreateCopysets { copysets: vec![Members([1, 2, 3].map(id).to_vec())] });
+        let reported = ReportedShards { copyset, term: 1, table };
+        apply(Command::Coding(CodingCommand::Reported(vec![reported])));
+
+        let (start, down_after) = (Instant::now(), Duration::from_secs(5));
+        let (mut topology, now) = (Topology::new(down_after, start), start + 2 * down_after);
+        let incomplete = incomplete.iter().copied().map(shard).collect();
+        let coding = Some(CodingReport { table, stripes, incomplete, ..Default::default() });
+        let leads = ReplicaReport { copyset, leader: true, term: 1, coding, ..Default::default() };
+        topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
+        for up in (2..=5).filter(|it| !also_down.contains(it)) {
+            topology.report(id(up), Heartbeat::default(), now);
+        }
+
+        Endangered::stripes(&[id(6)], &state, &topology, now).copysets.contains(&copyset)
+    }
+
+    #[test]
+    fn a_disk_is_given_up_only_if_four_whole_shards_stay() {
+        assert!(!needs_sixth(&[], &[], 1));
+        assert!(!needs_sixth(&[5], &[], 1));
+        assert!(needs_sixth(&[4, 5], &[], 1));
+        assert!(!needs_sixth(&[5, 6], &[], 1), "its own shard counts once");
+        assert!(!needs_sixth(&[5], &[4], 1), "a whole shard that is down may come back");
+        assert!(!needs_sixth(&[4, 5], &[], 0), "there is nothing to lose");
+    }
+}
