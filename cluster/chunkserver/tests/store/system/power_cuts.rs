@@ -1,6 +1,8 @@
 //! Power cuts: a run is recorded, and the product starts on what a cut may leave at many of its
 //! points.
 
+mod shard;
+
 use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::device::Device;
 use crate::model::Model;
