@@ -238,6 +238,14 @@ impl Shard {
         .await
     }
 
+    /// Frees the slots that only a failed write of the index names. No later change may come.
+    pub(super) async fn end_doubt(&self) -> io::Result<()> {
+        match self.file.try_lock() {
+            Ok(mut file) if !file.in_doubt.is_empty() => self.repair_index(&mut file).await,
+            _ => Ok(()),
+        }
+    }
+
     /// Rewrites the index if its content is in doubt, or if half of it is dead.
     async fn repair_index(&self, file: &mut IndexFile) -> io::Result<()> {
         if file.is_removed {

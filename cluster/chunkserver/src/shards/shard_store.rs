@@ -116,6 +116,13 @@ impl ShardStore {
             if is_new && let Err(error) = self.create(key).await {
                 tracing::error!(%copyset, number, %error, "could not make a shard");
             }
+
+            let shard = self.shards.read().get(&key).cloned().flatten();
+            if let Some(shard) = shard
+                && let Err(error) = shard.end_doubt().await
+            {
+                tracing::debug!(%copyset, number, %error, "the index of a shard is still in doubt");
+            }
         }
     }
 

@@ -50,9 +50,7 @@ impl Shard {
         assert!(store.claim_slots().expect("claims"), "the index can not be read");
         disk.slabs.serve(true);
 
-        let own =
-            ShardAssignment { copyset: COPYSET, number: NUMBER, joins: true, members: vec![] };
-        store.follow(&CodingOrders { shards: vec![own], ..CodingOrders::default() }).await;
+        store.follow(&orders()).await;
         assert!(store.held().iter().all(|it| !it.is_lost), "the shard is lost");
         Self { store, disk, _io: io }
     }
@@ -132,6 +130,30 @@ fn a_shard_keeps_what_it_has_acknowledged() {
         }
     }
     println!("cuts={number}");
+}
+
+#[test]
+fn the_slots_of_a_failed_put_come_back_without_a_further_change() {
+    let (_alone, (device, empty)) = (alone(), Device::new());
+    let check = async |dir: &Path| {
+        let shard = Shard::open(dir).await;
+        until("free slots", async || shard.disk.slabs.usage().free > 0).await;
+        std::fs::remove_file(dir.join(DIRECTORY).join(format!("{COPYSET}.{NUMBER}"))).expect("is");
+
+        let op = ShardOp::Put(FragmentId { stripe: StripeId(1), index: 0 }, Demand::Recoding);
+        let request = ShardRequest { copyset: COPYSET, number: NUMBER, op };
+        assert!(shard.store.serve(request, vec![1; SLOT_BYTES as usize].into()).await.is_err());
+        assert_eq!(shard.disk.slabs.usage().used, SLOT_BYTES, "the index may name the slot");
+
+        shard.store.follow(&orders()).await;
+        assert!(shard.has(&Fragments::new()).await);
+    };
+    device.run(empty, |dir| runtime().block_on(check(dir)));
+}
+
+fn orders() -> CodingOrders {
+    let own = ShardAssignment { copyset: COPYSET, number: NUMBER, joins: true, members: vec![] };
+    CodingOrders { shards: vec![own], ..CodingOrders::default() }
 }
 
 /// Returns the versions, and the points of a change that has rewritten the index.
