@@ -151,7 +151,9 @@ impl TransferQueue {
         let Stage::Waiting(mut wait) = claim.stage else { return None };
 
         let is_too_large = !self.fits_alone(claim.need, self.settled(replica, fill));
-        wait.too_large_since = is_too_large.then(|| wait.too_large_since.unwrap_or(now));
+        // While guests wait for the quorum, a moment with room does not begin the wait again.
+        let earlier = wait.too_large_since.filter(|_| is_too_large || claim.is_needed);
+        wait.too_large_since = earlier.or(is_too_large.then_some(now));
         wait.is_disk_full = fill.room() == 0;
         claim.stage = Stage::Waiting(wait);
         let is_called =
@@ -491,6 +493,11 @@ mod tests {
             assert!(!queue.admit(1, request(80, 80), fill(900), now));
             queue.note_needed(1, is_needed);
             assert!(queue.ask(1, fill(900), now).is_some());
+
+            // The room is gone again before the manifest arrives.
+            let between = now + FREEING_WAIT / 2;
+            assert_eq!(queue.ask(1, fill(600), between), None);
+            assert!(!queue.admit(1, request(80, 80), fill(900), between));
 
             let later = now + FREEING_WAIT;
             assert_eq!(queue.ask(1, fill(900), later).is_none(), is_needed);
