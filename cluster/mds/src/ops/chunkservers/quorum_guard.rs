@@ -50,7 +50,9 @@ impl Endangered {
             let state_of = |shard| topology.shard_state(state, id, shard, now);
             let is_lost = |shard| state_of(shard) == ShardState::Lost;
             let leaves = |shard: ShardId| lost.contains(&shard.chunkserver);
-            let may_lack = |shard| leaves(shard) || state_of(shard) == ShardState::Incomplete;
+            // Also one whose disk is down now.
+            let incomplete = topology.coding(id).map_or(&[][..], |report| &report.incomplete);
+            let may_lack = |shard| leaves(shard) || incomplete.contains(&shard);
             if topology.may_have_stripes(id, row, now)
                 && row.shards.table.iter().any(|shard| leaves(shard) && !is_lost(shard))
                 && !row.shards.table.can_spare(may_lack, is_lost)
@@ -130,6 +132,7 @@ mod tests {
         assert!(needs_sixth(&[4, 5], &[], 1));
         assert!(!needs_sixth(&[5, 6], &[], 1), "its own shard counts once");
         assert!(!needs_sixth(&[5], &[4], 1), "a whole shard that is down may come back");
+        assert!(needs_sixth(&[4, 5], &[4], 1), "an incomplete one comes back incomplete");
         assert!(!needs_sixth(&[4, 5], &[], 0), "there is nothing to lose");
     }
 }

@@ -222,9 +222,14 @@ impl Sweeper {
         let mut left = Vec::new();
         let waits = |id: &&StripeId| listing.obstacle(**id) == Some(StripeError::Unreachable);
         let waiting = Vec::from_iter(named.keys().filter(waits).copied());
+        // A shard does not become whole by falling silent.
+        let known = leader.copyset.coding.state.lock().incomplete.clone();
         let publish = |sweeper: &Self, stripes_left: &[(Stripe, bool)]| {
             let unrepaired = || stripes_left.iter().map(|(it, _)| &it.id).chain(&waiting);
-            let lacks = |at: &usize| unrepaired().any(|id| to_put(*id)[*at]);
+            let lacks = |at: &usize| {
+                (listing.silent[*at] && known.contains(&stripes.shards[*at]))
+                    || unrepaired().any(|id| to_put(*id)[*at])
+            };
             let incomplete = (0..SHARDS).filter(lacks).map(|at| stripes.shards[at]).collect();
             let is_damaged = |id: &&StripeId| is_beyond_repair(id) || sweeper.damaged.contains(id);
             publish_findings(leader, incomplete, named.keys().filter(is_damaged).count());
