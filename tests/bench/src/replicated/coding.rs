@@ -54,7 +54,39 @@ pub fn section(build: &Build, peers: &[RunningPeer], run: &Run) -> anyhow::Resul
     bench.compare_reads("4K reads, depth 32, IOPS")?;
     bench.compare_writes(peers)?;
     bench.lose_shard()?;
-    Ok(bench.text)
+    let text = std::mem::take(&mut bench.text);
+    drop(bench);
+
+    Ok(text + &hanging_shard(build, run)?)
+}
+
+/// Suspends a chunkserver that has only a shard, while a guest reads. One with replicas would cost
+/// an election, so this cluster has a single copyset.
+fn hanging_shard(build: &Build, run: &Run) -> anyhow::Result<String> {
+    const SPAN: u64 = 128 << 20;
+    let cluster =
+        Build { chunkservers: Some(SHARDS), copysets: Some(1), ..build.clone() }.start()?;
+    let export = cluster.serve("coded", &SPAN.to_string())?;
+    fill(&[Job::of(&export)], SPAN)?;
+    cluster.run("pool set default --code 4+2 --code-after 1s")?;
+    wait_calmly("coding to end", WORK_LIMIT, || {
+        Ok((cluster.run("volume info coded")?["coded_bytes"] == SPAN).then_some(()))
+    })?;
+
+    let read =
+        || fio::run_jobs(&[Job::of(&export)], &SMALL_READS, SPAN, Length::Seconds(run.seconds));
+    let before = read()?.max_us / 1e3;
+    let status = cluster.status()?;
+    let has_no_replica =
+        |at: &usize| status.server(*at).is_some_and(|it| status.replicas_of(it.id) == 0);
+    let hanging =
+        &cluster.chunkservers[(0..SHARDS).find(has_no_replica).context("all have replicas")?];
+    hanging.stop()?;
+    let during = read()?.max_us / 1e3;
+    hanging.cont()?;
+
+    let what = "longest read while a shard hangs, ms";
+    Ok(format!("| {what} | {during:.0} | before | {before:.0} | {:.2} |\n", during / before))
 }
 
 impl Bench {
