@@ -140,7 +140,7 @@ declare_metrics! {
         pub stripes_made: Counter => "stripes_made", "stripes that this server has made as leader";
         pub filled_bytes: Counter => "filled_bytes", "coded bytes that were replicated again";
         pub overwrite_waits: Counter
-            => "overwrite_waits", "overwrites that waited until a full pool was coded again";
+            => "overwrite_waits", "times that an overwrite in a full pool has found no slots";
         pub repaired_fragments: Counter
             => "fragments_repaired", "missing or damaged fragments that were put again";
         pub moved_bytes: Counter => "shard_moved_bytes", "bytes that were put into new shards";

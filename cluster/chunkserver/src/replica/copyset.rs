@@ -353,7 +353,11 @@ impl Copyset {
         terms: RequestTerms,
     ) -> Result<Outcome, Fault> {
         self.ensure_valid_view(&command)?;
-        let Admission::Whole(_room) = self.admit(&command, payload.len(), terms.priority)? else {
+        let mut admitted = self.admit(&command, payload.len(), terms.priority);
+        if matches!(admitted, Err(space::LATER)) {
+            admitted = Box::pin(self.admit_soon(&command, payload.len(), terms.priority)).await;
+        }
+        let Admission::Whole(_room) = admitted? else {
             Box::pin(self.change_in_pieces(command, payload, terms)).await?;
             return Ok(Outcome::Done);
         };

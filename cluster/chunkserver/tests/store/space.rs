@@ -137,6 +137,21 @@ fn guests_wait_for_a_full_member_that_gives_up_stale_data() {
 }
 
 #[test]
+fn a_small_write_that_waits_gets_the_next_free_slot_without_being_sent_again() {
+    with_a_server(async |server, copyset| {
+        let members = Arc::new(HashSet::from([ChunkserverId::new(1)]));
+        server.state.full.store(Arc::clone(&members));
+        server.state.note_stale_data(&members);
+
+        let small = send(copyset, Guest, zeroes(1, 0, BLOCK));
+        let large = send(copyset, Guest, zeroes(1, PART, 17 * PART));
+        let has_room = async { server.state.full.store(Arc::default()) };
+        let (small, large, ()) = tokio::join!(biased; small, large, has_room);
+        assert_eq!((small, large), (Ok(()), Err(Fault::Unavailable(Unavailable::Overloaded))));
+    });
+}
+
+#[test]
 fn guests_wait_for_stale_data_on_the_leaders_disk_before_a_report_calls_that_full() {
     with_a_server(async |server, copyset| {
         let slabs = &copyset.shared().store.disk().slabs;

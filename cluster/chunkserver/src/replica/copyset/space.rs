@@ -29,12 +29,15 @@ const OVERWRITE_SLOTS: u64 = 64;
 const OVERWRITING_COPYSETS: u64 = 8;
 /// A shorter discard seldom frees rows of a stripe, and a series of them must not hold guests.
 const FREEING_DISCARD_BYTES: u32 = 1 << 20;
-/// How long a piece of a large overwrite waits for that, and how often it looks. If the change were
-/// sent again instead, its first pieces would be coded again by then.
+/// How long a piece of a large overwrite waits for slots. If the change were sent again instead,
+/// its first pieces would be coded again by then.
 const PIECE_WAIT: Duration = Duration::from_secs(5);
-const PIECE_LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long a change that is no larger than a piece waits: half the time of a client's attempt.
+const SMALL_WAIT: Duration = Duration::from_secs(1);
+/// How often a waiting change looks for slots.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-const LATER: Fault = Fault::Unavailable(Unavailable::Overloaded);
+pub(super) const LATER: Fault = Fault::Unavailable(Unavailable::Overloaded);
 
 /// How a change may be logged.
 pub(super) enum Admission {
@@ -259,7 +262,9 @@ impl Copyset {
         for (written, Piece { range, payload }) in all.into_iter().enumerate() {
             let piece = ChunkCommand { range, ..command };
             let result = async {
-                let _held = self.admit_piece(&piece, payload.len(), priority, written > 0).await?;
+                let waits = written > 0 && store.missing(&piece, now).overwritten > 0;
+                let wait = if waits { PIECE_WAIT } else { Duration::ZERO };
+                let _held = self.admit_within(wait, &piece, payload.len(), priority).await?;
                 self.fill_edges(&piece).await?;
                 self.propose_after(Command::Chunk(piece), payload, terms.ended).await
             };
@@ -275,24 +280,37 @@ impl Copyset {
         Ok(())
     }
 
-    async fn admit_piece(
+    /// As [`Copyset::admit`], but a change that must wait for space does so here, for a while.
+    pub(super) async fn admit_within(
         &self,
-        piece: &ChunkCommand,
+        wait: Duration,
+        command: &ChunkCommand,
         payload: usize,
         priority: SpacePriority,
-        may_wait: bool,
     ) -> Result<Admission, Fault> {
-        let give_up_at = Instant::now() + if may_wait { PIECE_WAIT } else { Duration::ZERO };
-        let is_overwrite =
-            || self.shared.store.missing(piece, self.moment_of(piece)).overwritten > 0;
+        let give_up_at = Instant::now() + wait;
         loop {
-            match self.admit(piece, payload, priority) {
-                Err(LATER) if Instant::now() < give_up_at && is_overwrite() => {}
+            match self.admit(command, payload, priority) {
+                Err(LATER) if Instant::now() < give_up_at => {}
                 admitted => return admitted,
             }
-            tokio::time::sleep(PIECE_LOOK_EVERY).await;
-            self.ensure_valid_view(piece)?;
+            tokio::time::sleep(LOOK_EVERY).await;
+            self.ensure_valid_view(command)?;
         }
+    }
+
+    /// Admits a small change that has found no space. A client asks less often the longer it has
+    /// waited, so a busy volume would otherwise take each slot that becomes free.
+    pub(super) async fn admit_soon(
+        &self,
+        command: &ChunkCommand,
+        payload: usize,
+        priority: SpacePriority,
+    ) -> Result<Admission, Fault> {
+        let parts = command.range.length().div_ceil(CHUNK_PART_BYTES).max(1);
+        let share = self.server.waiting_budget.try_acquire_many(parts).ok();
+        let _share = share.filter(|_| parts <= Slabs::PIECE_SLOTS).ok_or(LATER)?;
+        self.admit_within(SMALL_WAIT, command, payload, priority).await
     }
 
     /// Lets guests wait for full members, if a command that was just applied frees slots there too.
