@@ -1,10 +1,12 @@
 //! What all replicas of a server share: its raft host, its peers, and the memory for requests.
 
 pub(crate) mod space_estimates;
+mod space_waiters;
 
 use crate::shards::client::ShardClient;
 use arc_swap::ArcSwap;
 use space_estimates::{Holder, ReportedFills, SpaceEstimates};
+use space_waiters::SpaceWaiters;
 use spline_raft::{Address, HostId, NodeId, RaftHost};
 use spline_types::coding::CodingOrders;
 use spline_types::lock::Mutex;
@@ -22,8 +24,8 @@ pub struct ServerState {
     pub host: RaftHost,
     /// Bytes that requests under way may still take, in units of 4 KiB; `bounded`.
     pub budget: Semaphore,
-    /// The share of it that is left for changes which wait for space, in parts.
-    pub waiting_budget: Semaphore,
+    /// The changes that wait here for space.
+    pub space_waiters: SpaceWaiters,
     /// Chunkservers that have no room for another chunk, as the metadata server last said.
     pub full: ArcSwap<HashSet<ChunkserverId>>,
     /// Tenants that store all that they may, likewise.
@@ -102,8 +104,6 @@ impl ServerState {
     /// Bytes that all requests under way may take together.
     pub const BUDGET_BYTES: usize = 256 << 20;
     const UNIT: usize = 4096;
-    /// 32 MiB, so that reads still get their share.
-    const WAITING_PARTS: usize = 512;
 
     /// Makes the state of a server without requests. No chunkserver is known to be full.
     pub fn new(host: RaftHost, identity: Identity) -> Self {
@@ -115,7 +115,7 @@ impl ServerState {
             codes_without_gain: false,
             host,
             budget: Semaphore::new(Self::BUDGET_BYTES / Self::UNIT),
-            waiting_budget: Semaphore::new(Self::WAITING_PARTS),
+            space_waiters: SpaceWaiters::default(),
             full: ArcSwap::default(),
             full_tenants: ArcSwap::default(),
             nearly_full: ArcSwap::default(),

@@ -238,11 +238,15 @@ impl Shard {
         .await
     }
 
-    /// Frees the slots that only a failed write of the index names. No later change may come.
-    pub(super) async fn end_doubt(&self) -> io::Result<()> {
-        match self.file.try_lock() {
-            Ok(mut file) if !file.in_doubt.is_empty() => self.repair_index(&mut file).await,
-            _ => Ok(()),
+    /// Whether only a failed write of the index names some slots, and no change is under way.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.file.try_lock().is_ok_and(|file| !file.in_doubt.is_empty())
+    }
+
+    /// Frees those slots. The next change would do that too, but none may come.
+    pub(super) async fn end_doubt(&self) {
+        if let Err(error) = self.repair_index(&mut *self.file.lock().await).await {
+            tracing::debug!(%error, "the index of a shard is still in doubt");
         }
     }
 

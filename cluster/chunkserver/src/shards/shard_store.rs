@@ -118,10 +118,9 @@ impl ShardStore {
             }
 
             let shard = self.shards.read().get(&key).cloned().flatten();
-            if let Some(shard) = shard
-                && let Err(error) = shard.end_doubt().await
-            {
-                tracing::debug!(%copyset, number, %error, "the index of a shard is still in doubt");
+            if let Some(shard) = shard.filter(|it| it.is_in_doubt()) {
+                // As each change of an index, it must not be cancelled.
+                self.disk.io.runtime().spawn(async move { shard.end_doubt().await }.boxed());
             }
         }
     }

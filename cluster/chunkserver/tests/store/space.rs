@@ -137,17 +137,20 @@ fn guests_wait_for_a_full_member_that_gives_up_stale_data() {
 }
 
 #[test]
-fn a_small_write_that_waits_gets_the_next_free_slot_without_being_sent_again() {
+fn one_write_of_each_volume_gets_the_next_free_slot_without_being_sent_again() {
     with_a_server(async |server, copyset| {
         let members = Arc::new(HashSet::from([ChunkserverId::new(1)]));
         server.state.full.store(Arc::clone(&members));
         server.state.note_stale_data(&members);
 
-        let small = send(copyset, Guest, zeroes(1, 0, BLOCK));
-        let large = send(copyset, Guest, zeroes(1, PART, 17 * PART));
+        let mut of_other_volume = zeroes(1, 0, BLOCK);
+        of_other_volume.chunk.volume = VolumeId::new(8);
+        let [first, second, other] = [zeroes(1, 0, BLOCK), zeroes(1, PART, BLOCK), of_other_volume]
+            .map(|write| send(copyset, Guest, write));
         let has_room = async { server.state.full.store(Arc::default()) };
-        let (small, large, ()) = tokio::join!(biased; small, large, has_room);
-        assert_eq!((small, large), (Ok(()), Err(Fault::Unavailable(Unavailable::Overloaded))));
+        let (first, second, other, ()) = tokio::join!(biased; first, second, other, has_room);
+        let later = Err(Fault::Unavailable(Unavailable::Overloaded));
+        assert_eq!([first, second, other], [Ok(()), later, Ok(())]);
     });
 }
 

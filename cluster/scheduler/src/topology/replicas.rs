@@ -132,7 +132,8 @@ impl Topology {
         }
 
         self.usage.take(&mut report);
-        self.shards.note_leader(copyset, report.coding.take());
+        self.note_coding(copyset, report.coding.take(), now);
+        let known = self.leaders.get(&copyset);
         let ReplicaReport { members, learners, awaiting_snapshot, .. } = report;
 
         let counted = known.filter(|leader| leader.term == term).and_then(|leader| leader.copied);

@@ -50,16 +50,30 @@ impl ShardReports {
         disk.held = std::mem::take(&mut heartbeat.shards);
         disk.held.sort_unstable();
     }
-
-    pub(super) fn note_leader(&mut self, copyset: CopysetId, report: Option<CodingReport>) {
-        match report {
-            Some(report) => self.copysets.insert(copyset, report),
-            None => self.copysets.remove(&copyset),
-        };
-    }
 }
 
 impl Topology {
+    /// Takes what a leader says. A new one does not know what a shard lacks that is down.
+    pub(super) fn note_coding(
+        &mut self,
+        id: CopysetId,
+        report: Option<CodingReport>,
+        now: Instant,
+    ) {
+        let earlier = self.shards.copysets.remove(&id);
+        let Some(mut report) = report else { return };
+        for shard in earlier.into_iter().flat_map(|it| it.incomplete) {
+            let is_away = !self.can_store(shard.chunkserver, now);
+            if is_away
+                && report.table.iter().any(|it| it == shard)
+                && !report.incomplete.contains(&shard)
+            {
+                report.incomplete.push(shard);
+            }
+        }
+        self.shards.copysets.insert(id, report);
+    }
+
     /// What the last leader of a copyset has said of its shards, if it has ever had any.
     pub fn coding(&self, copyset: CopysetId) -> Option<&CodingReport> {
         self.shards.copysets.get(&copyset)

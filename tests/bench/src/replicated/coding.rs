@@ -35,61 +35,43 @@ struct Bench {
 /// # Errors
 /// If a server does not start, a request fails, or coding does not end.
 pub fn section(build: &Build, peers: &[RunningPeer], run: &Run) -> anyhow::Result<String> {
-    let cluster = Build { chunkservers: Some(SHARDS), ..build.clone() }.start()?;
-    let size = run.span.to_string();
-    let (coded, replicated) = (cluster.serve("coded", &size)?, cluster.serve("replicated", &size)?);
-    let text = format!(
-        "\n## Erasure coding\n\nSix chunkservers on one disk, volumes of {} MiB, fio over NBD.\n\n\
+    let mut text = format!(
+        "\n## Erasure coding\n\nSix chunkservers on one disk, volumes of {} MiB, fio over NBD. The \
+         last two rows are of a cluster with one copyset: small ones mostly wait for their turn.\n\n\
          | what | coded | compared with | its figure | ratio |\n|---|---:|---|---:|---:|\n",
         run.span >> 20
     );
-    let mut bench = Bench { coded, replicated, cluster, run: *run, text };
 
-    bench.cluster.run("volume set replicated code=off")?;
-    let jobs = [Job::of(&bench.coded), Job::of(&bench.replicated)];
-    grow_logs_of(&jobs, run.span)?;
-    fill(&jobs, run.span)?;
-
+    let mut bench = Bench::start(build, run)?;
     bench.first_coding()?;
     bench.compare_reads("4K reads, depth 32, IOPS")?;
     bench.compare_writes(peers)?;
-    bench.lose_shard()?;
-    let text = std::mem::take(&mut bench.text);
+    bench.lose(0)?;
+    bench.compare_reads("the same reads with one shard down")?;
+    text += &bench.text;
     drop(bench);
 
-    Ok(text + &hanging_shard(build, run)?)
-}
-
-/// Suspends a chunkserver that has only a shard, while a guest reads. One with replicas would cost
-/// an election, so this cluster has a single copyset.
-fn hanging_shard(build: &Build, run: &Run) -> anyhow::Result<String> {
-    const SPAN: u64 = 128 << 20;
-    let cluster =
-        Build { chunkservers: Some(SHARDS), copysets: Some(1), ..build.clone() }.start()?;
-    let export = cluster.serve("coded", &SPAN.to_string())?;
-    fill(&[Job::of(&export)], SPAN)?;
-    cluster.run("pool set default --code 4+2 --code-after 1s")?;
-    wait_calmly("coding to end", WORK_LIMIT, || {
-        Ok((cluster.run("volume info coded")?["coded_bytes"] == SPAN).then_some(()))
-    })?;
-
-    let read =
-        || fio::run_jobs(&[Job::of(&export)], &SMALL_READS, SPAN, Length::Seconds(run.seconds));
-    let before = read()?.max_us / 1e3;
-    let status = cluster.status()?;
-    let has_no_replica =
-        |at: &usize| status.server(*at).is_some_and(|it| status.replicas_of(it.id) == 0);
-    let hanging =
-        &cluster.chunkservers[(0..SHARDS).find(has_no_replica).context("all have replicas")?];
-    hanging.stop()?;
-    let during = read()?.max_us / 1e3;
-    hanging.cont()?;
-
-    let what = "longest read while a shard hangs, ms";
-    Ok(format!("| {what} | {during:.0} | before | {before:.0} | {:.2} |\n", during / before))
+    let mut bench = Bench::start(&Build { copysets: Some(1), ..build.clone() }, run)?;
+    bench.code()?;
+    bench.suspend_shard()?;
+    bench.compare_rebuilds()?;
+    Ok(text + &bench.text)
 }
 
 impl Bench {
+    fn start(build: &Build, run: &Run) -> anyhow::Result<Self> {
+        let cluster = Build { chunkservers: Some(SHARDS), ..build.clone() }.start()?;
+        let size = run.span.to_string();
+        let (coded, replicated) =
+            (cluster.serve("coded", &size)?, cluster.serve("replicated", &size)?);
+        cluster.run("volume set replicated code=off")?;
+
+        let jobs = [Job::of(&coded), Job::of(&replicated)];
+        grow_logs_of(&jobs, run.span)?;
+        fill(&jobs, run.span)?;
+        Ok(Self { coded, replicated, cluster, run: *run, text: String::new() })
+    }
+
     fn row(&mut self, what: &str, ours: &[f64], other: &str, theirs: &[f64]) -> anyhow::Result<()> {
         let (ratio, ours, theirs) =
             (each(ours, theirs, |a, b| a / b), median(ours), median(theirs));
@@ -195,17 +177,39 @@ impl Bench {
         self.row("raw MiB when scattered overwrites have cooled", &raw, "its size", &sizes)
     }
 
-    /// Kills a chunkserver, and then replaces it.
-    fn lose_shard(&mut self) -> anyhow::Result<()> {
-        let id = self.cluster.chunkserver_id(0)?.to_string();
-        self.cluster.chunkservers[0].kill9()?;
+    /// The index of a chunkserver with or without replicas.
+    fn chunkserver(&self, has_replicas: bool) -> anyhow::Result<usize> {
+        let status = self.cluster.status()?;
+        let is_so = |at: &usize| {
+            status.server(*at).is_some_and(|it| (status.replicas_of(it.id) > 0) == has_replicas)
+        };
+        (0..SHARDS).find(is_so).context("there is no such chunkserver")
+    }
 
-        // Replicas are rebuilt on the five others. Shards wait for a sixth disk.
+    /// One with a replica would cost an election too.
+    fn suspend_shard(&mut self) -> anyhow::Result<()> {
+        let longest = || anyhow::Ok([self.measure(&self.coded, &SMALL_READS)?.max_us / 1e3]);
+        let (before, hanging) = (longest()?, &self.cluster.chunkservers[self.chunkserver(false)?]);
+        hanging.stop()?;
+        let during = longest()?;
+        hanging.cont()?;
+        self.row("longest read while a shard hangs, ms", &during, "before", &before)
+    }
+
+    /// Kills a chunkserver. Returns how fast its replicas are rebuilt on the five others. Shards
+    /// wait for a sixth disk.
+    fn lose(&mut self, at: usize) -> anyhow::Result<f64> {
+        let id = self.cluster.chunkserver_id(at)?.to_string();
+        self.cluster.chunkservers[at].kill9()?;
         let lose = || self.cluster.run(&format!("cluster rm {id} --lost")).map(Some);
         wait_calmly("it to be down", WORK_LIMIT, lose)?;
-        let replicas = self.rebuild("copysets")?;
-        self.compare_reads("the same reads with one shard down")?;
-        self.cluster.add_chunkserver_in(1, "")?;
+        self.rebuild("copysets")
+    }
+
+    fn compare_rebuilds(&mut self) -> anyhow::Result<()> {
+        let at = self.chunkserver(true)?;
+        let replicas = self.lose(at)?;
+        self.cluster.add_chunkserver_in(at + 1, "")?;
         let shards = self.rebuild("shards")?;
         self.row("rebuild, lost MB a second", &[shards], "replicas", &[replicas])
     }

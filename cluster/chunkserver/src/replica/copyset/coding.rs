@@ -131,7 +131,9 @@ impl CodingProgress {
         let series = waiting.filter(|it| now - it.last < OVERWRITE_WAIT);
         let since = series.map_or(now, |it| it.since);
         *waiting = Some(Waiting { since, last: now });
-        self.wake.notify_one();
+        if series.is_none() {
+            self.wake.notify_one();
+        }
         now - since < OVERWRITE_WAIT
     }
 

@@ -32,8 +32,8 @@ const FREEING_DISCARD_BYTES: u32 = 1 << 20;
 /// How long a piece of a large overwrite waits for slots. If the change were sent again instead,
 /// its first pieces would be coded again by then.
 const PIECE_WAIT: Duration = Duration::from_secs(5);
-/// How long a change that is no larger than a piece waits: half the time of a client's attempt.
-const SMALL_WAIT: Duration = Duration::from_secs(1);
+/// How long any change waits, and then its first piece. Both fit into one attempt of a client.
+const CHANGE_WAIT: Duration = Duration::from_millis(750);
 /// How often a waiting change looks for slots.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
@@ -262,9 +262,13 @@ impl Copyset {
         for (written, Piece { range, payload }) in all.into_iter().enumerate() {
             let piece = ChunkCommand { range, ..command };
             let result = async {
-                let waits = written > 0 && store.missing(&piece, now).overwritten > 0;
-                let wait = if waits { PIECE_WAIT } else { Duration::ZERO };
-                let _held = self.admit_within(wait, &piece, payload.len(), priority).await?;
+                let _held = if written == 0 {
+                    self.admit_soon(&piece, payload.len(), priority).await?
+                } else {
+                    let is_overwrite = store.missing(&piece, now).overwritten > 0;
+                    let wait = if is_overwrite { PIECE_WAIT } else { Duration::ZERO };
+                    self.admit_within(wait, &piece, payload.len(), priority).await?
+                };
                 self.fill_edges(&piece).await?;
                 self.propose_after(Command::Chunk(piece), payload, terms.ended).await
             };
@@ -281,7 +285,7 @@ impl Copyset {
     }
 
     /// As [`Copyset::admit`], but a change that must wait for space does so here, for a while.
-    pub(super) async fn admit_within(
+    async fn admit_within(
         &self,
         wait: Duration,
         command: &ChunkCommand,
@@ -299,18 +303,17 @@ impl Copyset {
         }
     }
 
-    /// Admits a small change that has found no space. A client asks less often the longer it has
-    /// waited, so a busy volume would otherwise take each slot that becomes free.
+    /// Admits a change that has found no space. A client asks less often the longer it has waited,
+    /// so a busy volume would otherwise take each slot that becomes free.
     pub(super) async fn admit_soon(
         &self,
         command: &ChunkCommand,
         payload: usize,
         priority: SpacePriority,
     ) -> Result<Admission, Fault> {
-        let parts = command.range.length().div_ceil(CHUNK_PART_BYTES).max(1);
-        let share = self.server.waiting_budget.try_acquire_many(parts).ok();
-        let _share = share.filter(|_| parts <= Slabs::PIECE_SLOTS).ok_or(LATER)?;
-        self.admit_within(SMALL_WAIT, command, payload, priority).await
+        let waiter = self.server.space_waiters.enter(command.chunk.volume, payload as u32);
+        let wait = if waiter.is_some() { CHANGE_WAIT } else { Duration::ZERO };
+        self.admit_within(wait, command, payload, priority).await
     }
 
     /// Lets guests wait for full members, if a command that was just applied frees slots there too.

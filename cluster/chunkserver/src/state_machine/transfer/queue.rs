@@ -176,7 +176,9 @@ impl TransferQueue {
         self.expire(now);
         let claim = Claim { need, ..self.claim(replica, now) };
         let fits = self.fits(replica, claim, fill, now);
-        let is_last_resort = !fits && self.is_last_resort(replica, claim, fill, now);
+        // One that its quorum has awaited for long must not give way when the disk fills again.
+        let is_last_resort =
+            (claim.is_needed || !fits) && self.is_last_resort(replica, claim, fill, now);
         let is_admitted = fits || is_last_resort;
 
         if is_admitted {
@@ -503,6 +505,18 @@ mod tests {
             assert_eq!(queue.ask(1, fill(900), later).is_none(), is_needed);
             assert_eq!(queue.admit(1, request(80, 80), fill(900), later), is_needed);
         }
+    }
+
+    #[test]
+    fn an_overdue_transfer_that_its_quorum_needs_does_not_give_way() {
+        let (mut queue, now) = (TransferQueue::default(), Instant::now());
+        assert!(!queue.admit(1, request(80, 80), fill(900), now));
+        queue.note_needed(1, true);
+        assert!(queue.ask(1, fill(900), now).is_some());
+
+        assert!(queue.admit(1, request(80, 80), fill(600), now + FREEING_WAIT));
+        assert!(queue.take(1, 70, fill(600)));
+        assert!(!queue.must_give_way(1, fill(980), now + FREEING_WAIT));
     }
 
     #[test]

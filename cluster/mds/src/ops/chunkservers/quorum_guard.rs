@@ -114,12 +114,18 @@ mod tests {
 
         let (start, down_after) = (Instant::now(), Duration::from_secs(5));
         let (mut topology, now) = (Topology::new(down_after, start), start + 2 * down_after);
-        let incomplete = incomplete.iter().copied().map(shard).collect();
-        let coding = Some(CodingReport { table, stripes, incomplete, ..Default::default() });
-        let leads = ReplicaReport { copyset, leader: true, term: 1, coding, ..Default::default() };
-        topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
+        let incomplete = Vec::from_iter(incomplete.iter().copied().map(shard));
         for up in (2..=5).filter(|it| !also_down.contains(it)) {
             topology.report(id(up), Heartbeat::default(), now);
+        }
+
+        // The second leader knows only the shards that are up.
+        let is_up = |it: &&ShardId| topology.is_up(it.chunkserver, now);
+        let seen = Vec::from_iter(incomplete.iter().filter(is_up).copied());
+        for (term, incomplete) in [(1, incomplete), (2, seen)] {
+            let coding = Some(CodingReport { table, stripes, incomplete, ..Default::default() });
+            let leads = ReplicaReport { copyset, leader: true, term, coding, ..Default::default() };
+            topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
         }
 
         Endangered::stripes(&[id(6)], &state, &topology, now).copysets.contains(&copyset)

@@ -141,7 +141,7 @@ impl Sweeper {
             let state = copyset.coding.state.lock();
             let may_lack = Seen { stripes: seen.stripes, ..last } != seen
                 || !state.suspects.is_subset(&self.damaged)
-                || !state.incomplete.is_empty();
+                || (!state.incomplete.is_empty() && !order.is_paused);
             let has_changed = self.has_changes || last != seen;
             at.elapsed()
                 >= match (has_changed, order.is_short_of_space) {

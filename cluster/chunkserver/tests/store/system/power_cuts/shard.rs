@@ -146,7 +146,7 @@ fn the_slots_of_a_failed_put_come_back_without_a_further_change() {
         assert_eq!(shard.disk.slabs.usage().used, SLOT_BYTES, "the index may name the slot");
 
         shard.store.follow(&orders()).await;
-        assert!(shard.has(&Fragments::new()).await);
+        until("a free slot", async || shard.has(&Fragments::new()).await).await;
     };
     device.run(empty, |dir| runtime().block_on(check(dir)));
 }
