@@ -7,7 +7,7 @@
 
 use super::{Copyset, chunkserver_of};
 use crate::metrics::NoSpaceCause;
-use crate::replica::server_state::space_estimates::Holder;
+use crate::replica::server_state::space_estimates::{CODED_FREEING_MAX, FREEING_MAX, Holder};
 use crate::state_machine::command::Command;
 use crate::store::map_history::Moment;
 use crate::store::slabs::Demand;
@@ -418,9 +418,11 @@ impl Copyset {
         // While this disk is full too, its slabs bound the reserve. Otherwise it is larger than a
         // member's, which is taken to keep as much as this one.
         let reserve = if slabs.full() { u64::MAX } else { slabs.reserve_slots(priority) };
+        let limit = self.shared.shards().shards.map_or(FREEING_MAX, |_| CODED_FREEING_MAX);
         let (mut notes, now) = (self.server.space.lock(), Instant::now());
-        let is_freeing = (full.iter())
-            .all(|disk| notes.is_freeing(*disk, now) || notes.wait_for_stale_data(*disk, now));
+        let is_freeing = (full.iter()).all(|disk| {
+            notes.is_freeing(*disk, limit, now) || notes.wait_for_stale_data(*disk, now)
+        });
         let is_used = |disk: &ChunkserverId| {
             *disk != chunkserver_of(self.group.node())
                 && notes.taken(Holder::Disk(*disk)) + lasting > reserve

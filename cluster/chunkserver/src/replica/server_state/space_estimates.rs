@@ -13,7 +13,10 @@ use std::time::{Duration, Instant};
 /// merges, and two heartbeats.
 const FREEING_TIME: Duration = Duration::from_secs(5);
 /// Longest wait of guests for a disk that keeps freeing slots but stays full.
-const FREEING_MAX: Duration = Duration::from_secs(60);
+pub(crate) const FREEING_MAX: Duration = Duration::from_secs(60);
+/// The same in a copyset that codes. There each overwrite soon frees a slot, so guests that only
+/// overwrite keep up a series which never makes room.
+pub(crate) const CODED_FREEING_MAX: Duration = Duration::from_secs(15);
 /// Slots that were admitted show in the reports within this time: two heartbeats, and some slack.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Admissions within this time are counted together.
@@ -136,10 +139,10 @@ impl SpaceEstimates {
         self.stale.get_mut(&disk).is_some_and(|since| now < *since.get_or_insert(now) + FREEING_MAX)
     }
 
-    /// Whether guests should wait for a full disk.
-    pub(crate) fn is_freeing(&self, disk: ChunkserverId, now: Instant) -> bool {
+    /// Whether guests should wait for a full disk. One series holds them for at most `limit`.
+    pub(crate) fn is_freeing(&self, disk: ChunkserverId, limit: Duration, now: Instant) -> bool {
         self.freeing.get(&disk).is_some_and(|it| {
-            now.duration_since(it.last) < FREEING_TIME && now.duration_since(it.first) < FREEING_MAX
+            now.duration_since(it.last) < FREEING_TIME && now.duration_since(it.first) < limit
         })
     }
 }
@@ -155,17 +158,20 @@ mod tests {
     fn the_wait_for_a_disk_that_frees_slots_has_an_end() {
         let (mut notes, start) = (SpaceEstimates::default(), Instant::now());
         notes.note_freeing(DISK, start);
-        assert!(notes.is_freeing(DISK, start) && !notes.is_freeing(OTHER, start));
-        assert!(!notes.is_freeing(DISK, start + FREEING_TIME));
+        assert!(
+            notes.is_freeing(DISK, FREEING_MAX, start)
+                && !notes.is_freeing(OTHER, FREEING_MAX, start)
+        );
+        assert!(!notes.is_freeing(DISK, FREEING_MAX, start + FREEING_TIME));
 
         for second in 1..=FREEING_MAX.as_secs() {
             notes.note_freeing(DISK, start + Duration::from_secs(second));
         }
-        assert!(!notes.is_freeing(DISK, start + FREEING_MAX));
+        assert!(!notes.is_freeing(DISK, FREEING_MAX, start + FREEING_MAX));
 
         let later = start + FREEING_MAX + FREEING_TIME;
         notes.note_freeing(DISK, later);
-        assert!(notes.is_freeing(DISK, later));
+        assert!(notes.is_freeing(DISK, FREEING_MAX, later));
     }
 
     #[test]
