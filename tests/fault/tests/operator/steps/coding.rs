@@ -11,8 +11,8 @@ pub(super) const TURN_ON: &str = "pool set default --code 4+2 --code-after 1s";
 pub(super) const READS: &str = "spline_chunkserver_coded_reads_total";
 /// The chance of a step to begin by turning coding on, so that it is never off for long.
 const RESUME_CHANCE: f64 = 0.15;
-/// The fewest coded reads for 100 checked blocks. Far below the usual, because runs differ.
-const CODED_PERCENT_MIN: u64 = 2;
+/// The fewest coded reads for 1000 checked blocks. Long runs have only about 12.
+const CODED_PERMILLE_MIN: u64 = 5;
 
 impl Operator {
     /// Called before each step.
@@ -26,7 +26,7 @@ impl Operator {
     }
 
     pub(super) fn ensure_coded_reads(&self) -> anyhow::Result<()> {
-        let is_enough = || self.coded_reads() * 100 > CHECKED.load(SeqCst) * CODED_PERCENT_MIN;
+        let is_enough = || self.coded_reads() * 1000 > CHECKED.load(SeqCst) * CODED_PERMILLE_MIN;
         ensure!(
             self.space.disks != Disks::Coded || is_enough(),
             "hardly any coded data was read, so the run proves little: {}",
