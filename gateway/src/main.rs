@@ -93,6 +93,7 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let mut registry = prometheus_client::registry::Registry::default();
     let trust = Trust::open(config.trust())?;
     trust.register(&mut registry);
+    spline_carrier::metrics::register(&mut registry);
     spline_trust::install(trust);
 
     let (gateway, page) = runtime.block_on(async {

@@ -8,6 +8,7 @@ mod fstab;
 mod host;
 mod network;
 mod peers;
+mod rdma;
 mod storage;
 
 use crate::flags::Global;

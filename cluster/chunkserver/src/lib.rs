@@ -170,6 +170,7 @@ impl Chunkserver {
         );
         let trust = spline_trust::current();
         trust.register(registry);
+        spline_carrier::metrics::register(registry);
         let follow =
             policy_follower::follow(mds.leader(), follower(advertise, &data.identity.cluster_id));
         tasks.spawn(stop.clone().run_until_cancelled_owned(follow).boxed());

@@ -141,9 +141,17 @@ impl Service {
         self.denial_lines.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now())
     }
 
-    async fn serve(self: &Arc<Self>, stream: Stream) -> Result<(), WireError> {
+    async fn serve(self: &Arc<Self>, mut stream: Stream) -> Result<(), WireError> {
+        while let Some(next) = self.serve_frames(stream).await? {
+            stream = next;
+        }
+        Ok(())
+    }
+
+    /// Returns the connection over another carrier, if the caller has asked for that.
+    async fn serve_frames(self: &Arc<Self>, stream: Stream) -> Result<Option<Stream>, WireError> {
         let level = self.copysets.disk().level.get();
-        let peer = stream.peer().clone();
+        let (peer, ends) = (stream.peer().clone(), stream.ends());
         let frames = self.metrics.frames(stream.is_tls());
         let mut is_denied = false;
         let judge = |from: &Identity| {
@@ -153,7 +161,7 @@ impl Service {
             match spline_wire::accept_if(stream, &self.identity, level, GREETING, judge).await {
                 // The trust has counted and logged it. A new chunkserver is refused for a moment,
                 // which is no matter for the status.
-                Err(_) if is_denied => return Ok(()),
+                Err(_) if is_denied => return Ok(None),
                 accepted => accepted?,
             };
 
@@ -218,14 +226,19 @@ impl Service {
                         &self.metrics,
                         &self.tenant_relays,
                     );
-                    return self
-                        .stop
-                        .run_until_cancelled(Box::pin(relaying))
-                        .await
-                        .unwrap_or(Ok(()));
+                    let relayed = self.stop.run_until_cancelled(Box::pin(relaying)).await;
+                    return relayed.transpose().map(|_| None);
+                }
+                Kind::Carrier if running.is_empty() && fast.is_empty() => {
+                    drop(charge);
+                    let Some(ends) = &ends else { return Ok(None) };
+                    let control = (sender.clone(), receiver.into_inner());
+                    let next = spline_wire::carriers::accept(&self.trust, ends, control, &frame);
+                    return self.stop.run_until_cancelled(next).await.unwrap_or(Ok(None));
                 }
                 Kind::ChunkReply
                 | Kind::Relay
+                | Kind::Carrier
                 | Kind::File
                 | Kind::RaftReply
                 | Kind::Ping
@@ -245,7 +258,7 @@ impl Service {
             }
         };
         tokio::join!(reads, running.count());
-        ended
+        ended.map(|()| None)
     }
 
     /// Returns the bytes of the reply's payload.

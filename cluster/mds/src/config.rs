@@ -27,6 +27,16 @@ const SILENCE_MAX: Duration = Duration::from_hours(24);
 /// Highest value of `trash_time`. What is kept longer belongs in a backup.
 const TRASH_TIME_MAX: Duration = Duration::from_hours(365 * 24);
 
+/// Whether a carrier is used besides TCP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CarrierUse {
+    /// Never.
+    Off,
+    /// Wherever it works, from level 7 on.
+    Auto,
+}
+
 /// The configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -99,6 +109,10 @@ pub struct Config {
     /// For so long a deleted volume stays in the trash. 0: there is no trash.
     #[serde(with = "duration")]
     pub trash_time: Duration,
+    /// Whether clients reach the chunkservers of their host through shared memory.
+    pub shared_memory: CarrierUse,
+    /// Whether chunkservers of other hosts are reached over RDMA.
+    pub rdma: CarrierUse,
     /// Address on which metrics are served over HTTP. Absent or empty: no metrics.
     #[serde(with = "address")]
     pub metrics_listen: Option<SocketAddr>,
@@ -141,6 +155,8 @@ impl Default for Config {
             loss_percent,
             demote_for: scheduling.demote_for,
             trash_time: Duration::ZERO,
+            shared_memory: CarrierUse::Auto,
+            rdma: CarrierUse::Off,
             metrics_listen: None,
             makes_authority: true,
             ignores_disk_size: false,

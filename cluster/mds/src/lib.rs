@@ -27,7 +27,7 @@ mod ops;
 mod service;
 pub mod storage;
 
-pub use config::Config;
+pub use config::{CarrierUse, Config};
 pub use node::Retired;
 pub use node::restore::owner::keep_owner;
 pub use node::restore::{Source, restore_with_key};

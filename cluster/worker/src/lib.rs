@@ -80,6 +80,7 @@ impl Worker {
         let client = ClusterClient::new(settings, registry);
         let advertised = config.advertise.unwrap_or(address);
         spline_trust::current().register(registry);
+        spline_carrier::metrics::register(registry);
         let shared = Arc::new(Shared {
             mds: service::Mds::new(&client.metadata_leader(), advertised),
             client,

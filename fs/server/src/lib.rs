@@ -80,6 +80,7 @@ impl FileServer {
         let address = socket.local_addr()?;
 
         spline_trust::current().register(registry);
+        spline_carrier::metrics::register(registry);
         let client =
             ClusterClient::new(ClientConfig { mds, key_dir, ..Default::default() }, registry);
         let stores = Stores::new(KeyTable { file: worker_config, ..KeyTable::default() }, registry);

@@ -1,5 +1,5 @@
 //! Keeps the trust of a server's process up to date: reports to the metadata servers, takes their
-//! policy, and renews the host's key.
+//! policy and the carriers that they allow, and renews the host's key.
 //!
 //! Started by each server. With a certificate, it only talks to servers that prove to belong to the
 //! cluster. Must never know what a policy allows, or when a key is due.
@@ -11,6 +11,7 @@ use crate::cluster_id::ClusterId;
 use crate::mds as pb;
 use crate::metadata_leader::{Call, Failure, Leader, Repeat};
 use futures_util::future::BoxFuture;
+use spline_carrier::{Carrier, choice};
 use spline_trust::{Credentials, Policy, Role, Trust, TrustError};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for an answer. A renewal is synced on a majority.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 
+/// Most failures of RDMA in a report.
+pub const FAILURES_MAX: usize = 16;
 /// The name under which a command reports while it reads or writes chunks. It ends without notice.
 pub const COMMAND: &str = "spline";
 
@@ -127,6 +130,7 @@ impl<'a> PolicyFollower<'a> {
         }
         let reply = answered.message;
         self.answering = answered.cluster;
+        choice::allow(choice::Allowed { shared_memory: reply.shared_memory, rdma: reply.rdma });
         let has_sent = std::mem::replace(&mut self.sends_policy, reply.send_policy);
 
         // After a restore, the policy at hand may be the last record of a revocation.
@@ -200,7 +204,14 @@ impl<'a> PolicyFollower<'a> {
             seconds_ago: ago.as_secs(),
         });
 
+        let failures = choice::failures().into_iter().filter(|it| it.0.carrier == Carrier::Rdma);
+        let failures = failures.take(FAILURES_MAX).map(|(path, reason)| pb::RdmaFailure {
+            from: path.here.to_string(),
+            to: path.there.to_string(),
+            reason,
+        });
         pb::FollowPolicyRequest {
+            rdma_failures: failures.collect(),
             process: self.process.name.to_owned(),
             listen: self.process.listen.map(|address| address.to_string()).unwrap_or_default(),
             hostname: nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned(),

@@ -6,7 +6,7 @@
 use crate::certificate::VerifiedHost;
 use crate::connection_rules::{Basis, PolicyView};
 use crate::refusal::explain;
-use crate::stream::{Carrier, Socket};
+use crate::stream::{Carrier, Pipe, Socket};
 use crate::tls::{Anchor, PeerCheck};
 use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, socket_owner};
 use futures_util::future::BoxFuture;
@@ -15,7 +15,6 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
-use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -72,12 +71,12 @@ impl Trust {
     /// As [`connect`](Self::connect); also if this host has no certificate.
     pub async fn connect_over(
         &self,
-        pipe: DuplexStream,
+        pipe: impl Pipe,
         address: SocketAddr,
         role: Role,
     ) -> io::Result<Stream> {
         let own = self.credentials().ok_or_else(|| io::Error::other("this host has not joined"))?;
-        self.secure(Carrier::Relayed(pipe), address, role, own).await
+        self.secure(Carrier::Pipe(Box::new(pipe)), address, role, own).await
     }
 
     fn dial(
@@ -182,7 +181,7 @@ async fn handshake(
 ) -> io::Result<(Stream, VerifiedHost)> {
     let here = match &carrier {
         Carrier::Tcp(tcp) => tcp.local_addr()?,
-        Carrier::Relayed(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        Carrier::Pipe(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
     };
     let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
     let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;

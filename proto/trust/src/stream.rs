@@ -37,6 +37,7 @@ macro_rules! pass_writes {
 
 mod buffered_tls;
 
+pub use buffered_tls::Pipe;
 pub(crate) use buffered_tls::{Carrier, Socket};
 
 use crate::Peer;
@@ -54,7 +55,20 @@ use tokio_rustls::TlsStream;
 
 enum Transport {
     Plain(TcpStream),
+    PlainPipe(Box<dyn Pipe>),
     Tls(Box<BufferedTls>),
+}
+
+/// What is known of the two ends of a connection. A second one over another carrier gets the same
+/// security.
+#[derive(Clone, Debug)]
+pub struct Ends {
+    /// The address of this end.
+    pub here: SocketAddr,
+    /// The other end.
+    pub peer: Peer,
+    /// Whether it is encrypted.
+    pub is_tls: bool,
 }
 
 /// A connection whose other end is known. The parts of a vectored write share TLS records. What was
@@ -74,6 +88,13 @@ impl Stream {
         Self { transport, here, peer, switch: Arc::default(), presence: None }
     }
 
+    /// Nothing proves who is at the other end of a pipe. Its maker must know that by `first`.
+    pub(crate) fn plain_beside(first: &Ends, pipe: impl Pipe) -> Self {
+        let (transport, Ends { here, peer, .. }) =
+            (Transport::PlainPipe(Box::new(pipe)), first.clone());
+        Self { transport, here, peer, switch: Arc::default(), presence: None }
+    }
+
     pub(crate) fn tls(tls: TlsStream<Socket>, here: SocketAddr, peer: Peer) -> Self {
         let transport = Transport::Tls(Box::new(BufferedTls::new(tls, peer.host().is_some())));
         Self { transport, here, peer, switch: Arc::default(), presence: None }
@@ -89,10 +110,16 @@ impl Stream {
         self.here
     }
 
-    /// Its socket, for the kernel's statistics; `None` if it is relayed.
+    /// Its ends, if it is a direct connection over TCP.
+    pub fn ends(&self) -> Option<Ends> {
+        self.tcp().map(|_| Ends { here: self.here, peer: self.peer.clone(), is_tls: self.is_tls() })
+    }
+
+    /// Its socket, for the kernel's statistics; `None` if a pipe carries it.
     pub fn tcp(&self) -> Option<&TcpStream> {
         match &self.transport {
             Transport::Plain(tcp) => Some(tcp),
+            Transport::PlainPipe(_) => None,
             Transport::Tls(tls) => tls.tcp(),
         }
     }
@@ -105,11 +132,12 @@ impl Stream {
     /// Waits for the next byte, and leaves it unread; `None` at the end. Cancel safe.
     ///
     /// # Errors
-    /// As a read.
+    /// As a read. A plain pipe can not do that.
     pub async fn peek(&mut self) -> io::Result<Option<u8>> {
         let mut peeking = pin!(async {
             match &mut self.transport {
                 Transport::Plain(tcp) => first_byte(tcp).await,
+                Transport::PlainPipe(_) => Err(io::ErrorKind::Unsupported.into()),
                 Transport::Tls(tls) => tls.peek().await,
             }
         });
@@ -127,6 +155,7 @@ impl Stream {
             Transport::Plain(tcp) => {
                 self.transport = Transport::Plain(TcpStream::from_std(tcp.into_std()?)?);
             }
+            Transport::PlainPipe(_) => {}
             Transport::Tls(ref mut tls) => {
                 if let Some(tcp) = tls.tcp_mut() {
                     *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
@@ -136,12 +165,16 @@ impl Stream {
         Ok(self)
     }
 
-    /// Halves for two tasks. Those of a plain stream share no lock. Shut the writing half down to
+    /// Halves for two tasks. Those of a plain socket share no lock. Shut the writing half down to
     /// tell the peer of the end.
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         let (read, write): (Reader, Writer) = match self.transport {
             Transport::Plain(tcp) => {
                 let (read, write) = tcp.into_split();
+                (Box::new(read), Box::new(write))
+            }
+            Transport::PlainPipe(pipe) => {
+                let (read, write) = tokio::io::split(pipe);
                 (Box::new(read), Box::new(write))
             }
             Transport::Tls(tls) => {
@@ -177,6 +210,7 @@ impl AsyncRead for Stream {
         let this = self.get_mut();
         this.switch.guard(Side::Read, cx, |cx| match &mut this.transport {
             Transport::Plain(tcp) => Pin::new(tcp).poll_read(cx, to),
+            Transport::PlainPipe(pipe) => Pin::new(pipe).poll_read(cx, to),
             Transport::Tls(tls) => Pin::new(tls).poll_read(cx, to),
         })
     }
@@ -185,6 +219,7 @@ impl AsyncRead for Stream {
 pass_writes!(Stream, |this, cx, write| this.switch.guard(Side::Write, cx, |cx| {
     match &mut this.transport {
         Transport::Plain(tcp) => write(Pin::new(tcp), cx),
+        Transport::PlainPipe(pipe) => write(Pin::new(pipe), cx),
         Transport::Tls(tls) => write(Pin::new(tls), cx),
     }
 }));

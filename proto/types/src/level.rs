@@ -65,6 +65,8 @@ impl Level {
     pub const OPERATIONS: Self = Self::SPACE;
     /// Cold blocks may lie in stripes.
     pub const CODING: Self = Self::SPACE;
+    /// Shared memory and RDMA may carry connections.
+    pub const CARRIERS: Self = Self::SPACE;
     /// This build's own.
     const OWN: Self = Self::SPACE;
 

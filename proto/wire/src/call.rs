@@ -16,6 +16,7 @@ mod reply_list;
 
 pub use reply_list::{PostedCall, Replied, ReplyList};
 
+use crate::carriers::Choice;
 use crate::frame::{Frame, Kind, Received};
 use crate::greeting::Greeting;
 use crate::relay::Server;
@@ -60,13 +61,26 @@ impl Caller {
     /// Calls the chunkserver at `addr`, if it is the one that `greeting` names. Connects at the
     /// first call.
     pub fn new(addr: SocketAddr, greeting: Greeting) -> Self {
-        Self(Peer::new(Server { addr, greeting }, Role::Chunkserver, SILENCE_LIMIT))
+        Self(Peer::new(Server { addr, greeting }, Role::Chunkserver, SILENCE_LIMIT, Choice::Tcp))
+    }
+
+    /// Like [`Caller::new`], for a chunkserver that keeps calling the other. It may use RDMA.
+    pub fn lasting(addr: SocketAddr, greeting: Greeting) -> Self {
+        Self(Peer::new(
+            Server { addr, greeting },
+            Role::Chunkserver,
+            SILENCE_LIMIT,
+            Choice::OfServer,
+        ))
     }
 
     /// Like [`Caller::new`], for the requests of guests to a server that has `role`.
     pub fn to(role: Role, addr: SocketAddr, greeting: Greeting) -> Self {
-        let limit = if role == Role::Chunkserver { GUESTS_SILENCE_LIMIT } else { SILENCE_LIMIT };
-        Self(Peer::new(Server { addr, greeting }, role, limit))
+        let (limit, carriers) = match role {
+            Role::Chunkserver => (GUESTS_SILENCE_LIMIT, Choice::OfClient),
+            _ => (SILENCE_LIMIT, Choice::Tcp),
+        };
+        Self(Peer::new(Server { addr, greeting }, role, limit, carriers))
     }
 
     /// Names the chunkservers that may relay to the peer if it can not be reached directly.

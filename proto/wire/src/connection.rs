@@ -13,7 +13,9 @@ use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
 use crate::tcp_info::{self, Segments};
 use crate::version::{self, PREFACE_BYTES, Version};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use spline_trust::{Role, Stream, Trust};
+use spline_carrier::Carrier;
+use spline_carrier::metrics::Counted;
+use spline_trust::{Ends, Role, Stream, Trust};
 use spline_types::Level;
 use std::io;
 use std::net::SocketAddr;
@@ -34,6 +36,9 @@ const OWN_BUFFER_BYTES_MIN: usize = 16 << 10;
 static PROBE: [u8; 10 << 10] = [0; _];
 /// How often a server that reads no requests for now says that it is alive.
 const ALIVE_EVERY: Duration = Duration::from_millis(100);
+
+/// The two halves of a connection.
+pub type Connection = (FrameSender, FrameReceiver);
 
 /// A connection that can be read and written by two tasks.
 pub trait Socket {
@@ -104,10 +109,22 @@ pub async fn introduce(
 ) -> Result<(FrameSender, FrameReceiver), WireError> {
     check_server(trust, stream.peer(), role, greeting.to.id)
         .map_err(|reason| WireError::Impostor { reason })?;
-    let socket = stream.tcp().map(AsRawFd::as_raw_fd);
+    let (socket, ends) = (stream.tcp().map(AsRawFd::as_raw_fd), stream.ends());
     let (sender, mut receiver) = agree(stream).await?;
-    receiver.socket = socket;
+    receiver.counted = socket.map(|_| Counted::new(Carrier::Tcp));
+    (receiver.socket, receiver.ends) = (socket, ends);
     greet(sender, receiver, greeting).await
+}
+
+/// Returns the connection once large packets have passed it in both directions.
+pub(crate) async fn probed(
+    (sender, mut receiver): Connection,
+    limit: Duration,
+) -> Result<Connection, WireError> {
+    sender.probe();
+    let answer = tokio::time::timeout(limit, receiver.next()).await;
+    answer.map_err(|_| WireError::Timeout { limit })??.ok_or(WireError::Truncated)?;
+    Ok((sender, receiver))
 }
 
 /// Negotiates a version with a peer that has connected. Accepts it, within `timeout`, if it wants
@@ -246,6 +263,8 @@ pub async fn split(
             pongs,
             peer: None,
             socket: None,
+            ends: None,
+            counted: None,
             received: 0,
             payload_bytes_max: usize::MAX,
         },
@@ -357,6 +376,9 @@ pub struct FrameReceiver {
     peer: Option<Identity>,
     /// Of a connection that this side has made. `read` keeps it open.
     socket: Option<RawFd>,
+    /// Likewise.
+    pub(crate) ends: Option<Ends>,
+    pub(crate) counted: Option<Counted>,
     received: u64,
     payload_bytes_max: usize,
 }

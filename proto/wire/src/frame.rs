@@ -79,6 +79,8 @@ pub enum Kind {
     File = 10,
     /// A chunkserver's request to a shard. A chunk reply answers it. From version 8 on.
     ShardRequest = 11,
+    /// Sets up and watches another [carrier](crate::carriers). From version 8 on.
+    Carrier = 12,
 }
 
 impl Kind {
@@ -96,6 +98,7 @@ impl Kind {
             9 => Self::Relay,
             10 => Self::File,
             11 => Self::ShardRequest,
+            12 => Self::Carrier,
             _ => return None,
         })
     }

@@ -11,11 +11,13 @@
 //! Modules in the order in which a request meets them: [`chunk_messages`] (its meta) → `call` →
 //! [`frame`] → `outbox` → `connection` → [`fault_codes`] (on the way back). `greeting` identifies
 //! the two sides, [`version`] lists the changes between versions. [`access`] says who may connect.
-//! [`relay`] is the way to a chunkserver that can not be reached directly.
+//! [`relay`] is the way to a chunkserver that can not be reached directly. [`carriers`] replaces a
+//! connection by one over shared memory or RDMA.
 
 pub mod access;
 mod batching;
 mod call;
+pub mod carriers;
 pub mod chunk_messages;
 pub mod clone_payloads;
 mod connection;
@@ -33,7 +35,9 @@ pub mod tenant_budget;
 pub use access::RoleAcceptor;
 pub use batching::{BATCH_BYTES, yield_to_ready};
 pub use call::{CallError, Caller, PostedCall, Replied, ReplyList};
-pub use connection::{FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split};
+pub use connection::{
+    Connection, FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split,
+};
 pub use error::WireError;
 pub use frame::{Frame, FrameRef, Kind, Received};
 pub use greeting::{Greeting, Identity, Party};

@@ -36,7 +36,8 @@ pub enum Version {
     V6 = 6,
     /// Chunk replies say how far the log is replicated.
     V7 = 7,
-    /// Chunk requests say for whom they take space. There are requests to shards.
+    /// Chunk requests say for whom they take space. There are requests to shards, and other
+    /// carriers than TCP.
     V8 = 8,
 }
 

@@ -79,6 +79,8 @@ const OPENRAFT_USER: &str = "spline-raft";
 const LEVELS: &[(&str, u8)] = &[
     ("spline-atomic-file", 0),
     ("spline-types", 0),
+    ("spline-verbs", 0),
+    ("spline-carrier", 1),
     ("spline-trust", 1),
     ("spline-keys", 1),
     ("spline-export", 2),

@@ -1,14 +1,14 @@
 //! The checks that need the cluster: its ports, packet sizes, clocks and versions.
 
 use super::findings::{Finding, Findings};
-use super::network;
+use super::{network, rdma};
 use crate::flags::Global;
 use crate::mds_connection::{self, is_confined};
 use crate::ui::output::unix_ms;
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use spline_admin::MdsClient;
-use spline_admin::cluster::Warning;
+use spline_admin::cluster::{Chunkserver, Warning};
 use spline_admin::states::ServerState;
 use spline_process::VERSION;
 use spline_trust::HostDir;
@@ -35,7 +35,7 @@ pub(super) async fn check(global: &Global, findings: &mut Findings) {
         anyhow::Ok((servers(&client).await?, client))
     };
     match ask.await {
-        Ok(((servers, warnings), client)) => {
+        Ok((Cluster { servers, chunkservers, warnings }, client)) => {
             if warnings.is_empty() && !is_confined() {
                 findings.add("cluster", Ok(Finding::ok("warnings in the cluster's status: 0")));
             }
@@ -48,6 +48,7 @@ pub(super) async fn check(global: &Global, findings: &mut Findings) {
                 Ok(versions(&servers, mds_connection::local_gateway().await.map(|it| it.version))),
             );
             check_network(&servers, findings).await;
+            rdma::check(&client, &chunkservers, findings).await;
         }
         Err(error) => {
             let known = HostDir::new(&global.trust_dir).servers();
@@ -72,8 +73,14 @@ pub(super) async fn check(global: &Global, findings: &mut Findings) {
     }
 }
 
-/// All servers, and the number of warnings in the status.
-async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning>)> {
+/// What the metadata servers tell. A confined host gets no status.
+struct Cluster {
+    servers: Vec<Server>,
+    chunkservers: Vec<Chunkserver>,
+    warnings: Vec<Warning>,
+}
+
+async fn servers(client: &MdsClient) -> anyhow::Result<Cluster> {
     let group = client.members().await?;
     let status = if is_confined() { None } else { Some(client.status().await?) };
     let (chunkservers, warnings) =
@@ -88,7 +95,8 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
             .map(|it| server(format!("metadata server {}", it.id), it.address, it.version)),
     );
     let disks = chunkservers
-        .into_iter()
+        .iter()
+        .cloned()
         .filter(|it| it.state != ServerState::Gone && !it.address.is_empty());
     all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
     // A cluster of an early level has no workers or file servers, and refuses the calls.
@@ -98,7 +106,7 @@ async fn servers(client: &MdsClient) -> anyhow::Result<(Vec<Server>, Vec<Warning
     all.extend(
         file_servers.into_iter().map(|it| server("a file server".into(), it.address, it.version)),
     );
-    Ok((all, warnings))
+    Ok(Cluster { servers: all, chunkservers, warnings })
 }
 
 async fn check_network(servers: &[Server], findings: &mut Findings) {

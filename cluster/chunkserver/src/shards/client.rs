@@ -123,7 +123,7 @@ impl ShardClient {
         callers.retain(|(id, _), _| book.contains_key(&HostId(id.get())));
         let party = Party { id: to.get(), store: address.store.clone() };
         let greeting = Greeting { from: self.identity.clone(), to: party };
-        let caller = Caller::new(address.socket, greeting);
+        let caller = Caller::lasting(address.socket, greeting);
         callers.insert((to, traffic), (address.clone(), caller.clone()));
         Some(caller)
     }

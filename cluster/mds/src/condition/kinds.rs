@@ -108,6 +108,7 @@ kinds! {
     SlowDisk = "slow_disk", Warning, "no disk counts as slow";
     BadNetwork = "bad_network", Warning, "no chunkserver counts as badly reached";
     Relayed = "relayed", Warning, "all gateways reach their chunkservers directly";
+    RdmaUnused = "rdma_unused", Warning, "no host has given RDMA up";
     PoolNearlyFull = "pool_nearly_full", Warning, "no pool is nearly full";
     PoolFillsUp = "pool_fills_up", Warning, "no pool is about to fill up";
     NoRoom = "no_room", Warning, "no replica lacks room";

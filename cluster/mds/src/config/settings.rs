@@ -11,7 +11,7 @@ use spline_types::{Level, PoolId};
 
 /// The keys, each with the level from which it may be stored. A build fails to lead if one is
 /// stored that it does not know.
-const KEYS: [(&str, Level); 15] = [
+const KEYS: [(&str, Level); 17] = [
     ("copysets", Level::FIRST),
     ("replicas", Level::FIRST),
     ("scatter_width", Level::FIRST),
@@ -27,6 +27,8 @@ const KEYS: [(&str, Level); 15] = [
     ("loss_percent", Level::WORKERS),
     ("demote_for", Level::WORKERS),
     ("trash_time", Level::POOLS),
+    ("shared_memory", Level::CARRIERS),
+    ("rdma", Level::CARRIERS),
 ];
 
 /// The default of `copysets` in builds before [`Level::SALVAGE`].

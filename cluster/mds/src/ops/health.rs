@@ -28,6 +28,7 @@ mod mirror_warnings;
 mod nvme_warnings;
 mod phrases;
 mod pool_warnings;
+mod rdma_warnings;
 pub(crate) mod rebuild_estimate;
 mod security_warnings;
 mod server_warnings;

@@ -14,6 +14,7 @@ pub(crate) mod inventory;
 pub(crate) mod leases;
 pub(crate) mod mirror_registry;
 pub(crate) mod portal_registry;
+pub(crate) mod rdma_failures;
 pub(crate) mod recovery_progress;
 pub(crate) mod store_query;
 pub(crate) mod takeover_leases;

@@ -5,6 +5,7 @@ mod messages;
 
 use super::routes::{Call, Routes};
 use super::{Service, authority_keys};
+use crate::config::CarrierUse;
 use messages::{parse, parse_all, texts};
 use spline_metadata::MetaState;
 use spline_metadata::hosts::Roles;
@@ -12,6 +13,7 @@ use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::{mds as pb, token};
 use spline_trust::{Generation, HostName, Policy, Role};
+use spline_types::Level;
 use spline_types::TenantName;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -240,7 +242,16 @@ async fn follow(
     messages::note_sightings(&mut context.reports(), &asked);
     let orders = call.service.hosts.follow(context, who, report, kept).await?;
     let policy = orders.policy.map(|policy| policy.encode()).unwrap_or_default();
-    Ok(pb::FollowPolicyReply { policy, renew: orders.renew, send_policy: orders.send_policy })
+
+    let has_carriers = context.meta_log.peek(|state| state.level() >= Level::CARRIERS);
+    let is_on = |setting| has_carriers && setting == CarrierUse::Auto && !who.is_confined();
+    Ok(pb::FollowPolicyReply {
+        policy,
+        renew: orders.renew,
+        send_policy: orders.send_policy,
+        shared_memory: is_on(context.config.shared_memory),
+        rdma: is_on(context.config.rdma),
+    })
 }
 
 async fn renew(call: &Call, asked: pb::RenewHostRequest) -> Result<pb::HostCertificate, Refusal> {

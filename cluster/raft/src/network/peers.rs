@@ -9,13 +9,16 @@ use futures_util::FutureExt;
 use spline_types::lock::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use spline_trust::Role;
-use spline_wire::{Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, Party};
+use spline_wire::carriers::{Choice, Replacement};
+use spline_wire::relay::Server;
+use spline_wire::{Connection, Frame, FrameReceiver, FrameSender, Greeting, Identity, Kind, Party};
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::codec::message::{Heartbeat, Reply, Request, To};
 use crate::follower_lease::Lease;
@@ -73,6 +76,8 @@ pub(crate) struct Peer {
 struct ConnectionState {
     address: Option<Address>,
     link: Option<Arc<Link>>,
+    /// Looks for RDMA in place of `link`.
+    replacing: Option<AbortOnDropHandle<()>>,
     retry_at: Option<Instant>,
 }
 
@@ -190,9 +195,15 @@ impl Peer {
 
         let mut connection_state = self.connection_state.lock();
         match made {
-            Ok((sender, receiver)) if connection_state.address.as_ref() == Some(&address) => {
-                let link =
-                    Link::start(self.reachability.clone(), sender, receiver, self.metrics.clone());
+            Ok(connection) if connection_state.address.as_ref() == Some(&address) => {
+                let carriers =
+                    if self.role == Role::Chunkserver { Choice::OfServer } else { Choice::Tcp };
+                let server = Server { addr: address.socket, greeting };
+                let replacement = Replacement::of(&connection, &server, carriers);
+                let link = self.start_link(connection);
+                let (peer, old) = (Arc::downgrade(self), Arc::downgrade(&link));
+                let replace = |it| tokio::spawn(Self::replace(peer, old, it).boxed());
+                connection_state.replacing = replacement.map(replace).map(AbortOnDropHandle::new);
                 connection_state.link = Some(link.clone());
                 connection_state.retry_at = None;
                 self.came_up.notify_waiters();
@@ -205,6 +216,26 @@ impl Peer {
                 connection_state.retry_at = Some(Instant::now() + self.reachability.pause());
                 Err(why)
             }
+        }
+    }
+
+    fn start_link(&self, (sender, receiver): Connection) -> Arc<Link> {
+        Link::start(self.reachability.clone(), sender, receiver, self.metrics.clone())
+    }
+
+    /// Streams never leave a connection by themselves, so the old one is cut. They go on at once, as
+    /// after any broken connection.
+    async fn replace(peer: Weak<Self>, old: Weak<Link>, replacement: Replacement) {
+        let is_live = || old.upgrade().is_some_and(|it| !it.broken.load(Ordering::Acquire));
+        let made = replacement.make(is_live).await;
+        let Some((connection, peer)) = made.zip(peer.upgrade()) else { return };
+
+        let mut connection_state = peer.connection_state.lock();
+        let is_old = |link: &mut Arc<Link>| Arc::as_ptr(link) == old.as_ptr();
+        if let Some(old) = connection_state.link.take_if(is_old) {
+            connection_state.link = Some(peer.start_link(connection));
+            drop(connection_state);
+            old.fail();
         }
     }
 
@@ -287,7 +318,7 @@ impl Peer {
         let mut connection_state = self.connection_state.lock();
         if connection_state.address != address {
             connection_state.address = address;
-            connection_state.retry_at = None;
+            (connection_state.retry_at, connection_state.replacing) = (None, None);
             let link = connection_state.link.take();
             drop(connection_state);
             if let Some(link) = link {
@@ -470,7 +501,7 @@ impl Link {
         let reply =
             self.call(To::default(), Request::Heartbeats(heartbeats, Lease::Half), limit).await?;
 
-        self.round_trip.lock().note_answer(begun.elapsed());
+        self.round_trip.lock().note_answer(begun.elapsed(), Instant::now());
         if let Reply::Heard { health, .. } = &reply {
             *self.health.lock() = health.clone().map(|health| (health, Instant::now()));
         }

@@ -5,25 +5,36 @@ use std::time::{Duration, Instant};
 /// An older sample does not count. A link without messages gets no new one.
 const VALID_FOR: Duration = Duration::from_secs(5);
 
-/// The last sample of one connection, and when it was taken.
+/// That of one connection.
 #[derive(Default)]
-pub(super) struct RoundTrip(Option<(Duration, Instant)>);
+pub(super) struct RoundTrip {
+    /// The last sample, and when it was taken.
+    last: Option<(Duration, Instant)>,
+    /// The kernel tells none, as over RDMA. The fastest recent answer stands in for it.
+    is_unmeasured: bool,
+}
 
 impl RoundTrip {
     /// Takes the kernel's smoothed time, in which the peer's process has no part.
     pub(super) fn sample(&mut self, time: Option<Duration>, now: Instant) {
-        self.0 = time.map(|time| (time, now));
+        self.is_unmeasured = time.is_none();
+        self.last = time.map(|time| (time, now)).or(self.last);
     }
 
     /// Notes how long an answer took. The network was no slower than that, even if the kernel's
     /// time still shows that a machine was suspended.
-    pub(super) fn note_answer(&mut self, took: Duration) {
-        self.0 = self.0.map(|(time, at)| (time.min(took), at));
+    pub(super) fn note_answer(&mut self, took: Duration, now: Instant) {
+        self.last = match self.last {
+            Some((time, at)) if !self.is_unmeasured || now < at + VALID_FOR => {
+                Some((time.min(took), at))
+            }
+            _ => self.is_unmeasured.then_some((took, now)),
+        };
     }
 
     /// 0 if it is not known.
     pub(super) fn get(&self, now: Instant) -> Duration {
-        self.0.filter(|(_, at)| now < *at + VALID_FOR).map_or(Duration::ZERO, |(time, _)| time)
+        self.last.filter(|(_, at)| now < *at + VALID_FOR).map_or(Duration::ZERO, |(time, _)| time)
     }
 }
 
@@ -37,11 +48,22 @@ mod tests {
     fn a_sample_expires_and_only_a_faster_answer_changes_it() {
         let (mut round_trip, now) = (RoundTrip::default(), Instant::now());
         round_trip.sample(Some(300 * MS), now);
-        round_trip.note_answer(900 * MS);
+        round_trip.note_answer(900 * MS, now);
         assert_eq!(round_trip.get(now + VALID_FOR - MS), 300 * MS);
         assert_eq!(round_trip.get(now + VALID_FOR), Duration::ZERO);
 
-        round_trip.note_answer(MS);
+        round_trip.note_answer(MS, now);
         assert_eq!(round_trip.get(now), MS);
+    }
+
+    #[test]
+    fn without_the_kernel_the_fastest_recent_answer_counts() {
+        let (mut round_trip, now) = (RoundTrip::default(), Instant::now());
+        round_trip.sample(None, now);
+        [MS, 300 * MS].into_iter().for_each(|took| round_trip.note_answer(took, now));
+        assert_eq!(round_trip.get(now), MS);
+
+        round_trip.note_answer(300 * MS, now + VALID_FOR);
+        assert_eq!(round_trip.get(now + VALID_FOR), 300 * MS);
     }
 }

@@ -9,7 +9,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
@@ -18,11 +18,16 @@ const READ_BYTES: usize = 128 << 10;
 /// Bytes that are encrypted for one system call. They still fit the processor's cache.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// What carries the bytes of TLS.
+/// A stream of bytes that is no socket.
+pub trait Pipe: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> Pipe for T {}
+
+/// What carries the bytes of a connection.
 pub(crate) enum Carrier {
     Tcp(TcpStream),
-    /// A pipe whose other end leads to the server by way of a relay.
-    Relayed(DuplexStream),
+    /// The way by a relay, shared memory or RDMA.
+    Pipe(Box<dyn Pipe>),
 }
 
 impl AsyncRead for Carrier {
@@ -33,14 +38,14 @@ impl AsyncRead for Carrier {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(tcp) => Pin::new(tcp).poll_read(cx, to),
-            Self::Relayed(pipe) => Pin::new(pipe).poll_read(cx, to),
+            Self::Pipe(pipe) => Pin::new(pipe).poll_read(cx, to),
         }
     }
 }
 
 pass_writes!(Carrier, |this, cx, write| match this {
     Carrier::Tcp(tcp) => write(Pin::new(tcp), cx),
-    Carrier::Relayed(pipe) => write(Pin::new(pipe), cx),
+    Carrier::Pipe(pipe) => write(Pin::new(pipe), cx),
 });
 
 /// The socket below TLS. It has no buffer at first.
@@ -102,14 +107,14 @@ impl BufferedTls {
     pub(super) fn tcp(&self) -> Option<&TcpStream> {
         match &self.tls.get_ref().0.carrier {
             Carrier::Tcp(tcp) => Some(tcp),
-            Carrier::Relayed(_) => None,
+            Carrier::Pipe(_) => None,
         }
     }
 
     pub(super) fn tcp_mut(&mut self) -> Option<&mut TcpStream> {
         match &mut self.tls.get_mut().0.carrier {
             Carrier::Tcp(tcp) => Some(tcp),
-            Carrier::Relayed(_) => None,
+            Carrier::Pipe(_) => None,
         }
     }
 

@@ -1,12 +1,13 @@
 //! Makes the connections of a caller: directly, or else by way of a relay, until the direct way
-//! works again.
+//! works again. A direct one is replaced by one over a faster carrier, if there is any.
 //!
 //! A task of its own connects, so that calls to a peer that was silent need not wait for it:
 //! another server may lead by now.
 
 use super::CallError;
 use super::pending_calls::Link;
-use crate::connection::{self, FrameReceiver, FrameSender};
+use crate::carriers::{Choice, Replacement};
+use crate::connection::{self, Connection, probed};
 use crate::error::WireError;
 use crate::relay::{self, Server};
 use futures_util::future::{FusedFuture, FutureExt, select_ok};
@@ -18,6 +19,7 @@ use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Longest wait for a connection, whatever the deadline of the call. A healthy peer answers sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
@@ -34,13 +36,12 @@ const DIRECT_PAUSE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration
 /// Silences further apart than this have nothing to do with each other.
 const SILENCE_FORGOTTEN: Duration = Duration::from_secs(300);
 
-type Connection = (FrameSender, FrameReceiver);
-
 #[derive(Debug)]
 pub(super) struct Peer {
     server: Server,
     role: Role,
     silence_limit: Duration,
+    carriers: Choice,
     state: Mutex<State>,
     /// Notified when a connection was made, or the direct way has failed.
     changed: Notify,
@@ -52,6 +53,8 @@ pub(super) struct State {
     /// The relay of `link`, once the direct way has failed a second time.
     pub(super) relayed_by: Option<u32>,
     link: Option<Arc<Link>>,
+    /// Looks for a faster carrier for `link`.
+    replacing: Option<AbortOnDropHandle<()>>,
     /// Set while a task connects: until when calls wait for it.
     connecting: Option<Instant>,
     /// Of the last connect.
@@ -113,11 +116,17 @@ impl Drop for ConnectGuard {
 }
 
 impl Peer {
-    pub(super) fn new(server: Server, role: Role, silence_limit: Duration) -> Arc<Self> {
+    pub(super) fn new(
+        server: Server,
+        role: Role,
+        silence_limit: Duration,
+        carriers: Choice,
+    ) -> Arc<Self> {
         Arc::new(Self {
             server,
             role,
             silence_limit,
+            carriers,
             state: Mutex::default(),
             changed: Notify::new(),
         })
@@ -193,7 +202,7 @@ impl Peer {
     async fn direct(&self, is_probed: bool) -> Result<Connection, WireError> {
         let Server { addr, greeting } = &self.server;
         let connection = connection::connect(*addr, self.role, greeting, CONNECT_LIMIT).await?;
-        if is_probed { probed(connection).await } else { Ok(connection) }
+        if is_probed { probed(connection, CONNECT_LIMIT).await } else { Ok(connection) }
     }
 
     /// Returns the first relay that works, and its connection.
@@ -207,7 +216,7 @@ impl Peer {
                 sleep(rank * HEAD_START).await;
                 Ok::<_, WireError>((
                     relay.greeting.to.id,
-                    probed(relay::connect(relay, &self.server).await?).await?,
+                    probed(relay::connect(relay, &self.server).await?, CONNECT_LIMIT).await?,
                 ))
             })
         });
@@ -215,11 +224,21 @@ impl Peer {
         Some(first)
     }
 
-    fn adopt(&self, connection: Connection) -> Weak<Link> {
+    /// New calls use this connection. Those under way end on the one before.
+    fn adopt(self: &Arc<Self>, connection: Connection) -> Weak<Link> {
+        let replacement = Replacement::of(&connection, &self.server, self.carriers);
         let link = Link::start(self.server.addr, connection, self.silence_limit);
+        let (peer, adopted) = (Arc::downgrade(self), Arc::downgrade(&link));
+
         let mut state = self.state();
-        (state.link, state.failure, state.relayed_by) = (Some(link.clone()), None, None);
-        Arc::downgrade(&link)
+        (state.link, state.failure, state.relayed_by) = (Some(link), None, None);
+        let replace = |it| tokio::spawn(replace(peer, adopted.clone(), it).boxed());
+        state.replacing = replacement.map(replace).map(AbortOnDropHandle::new);
+        adopted
+    }
+
+    fn uses(&self, link: &Weak<Link>) -> bool {
+        self.current().is_some_and(|it| Arc::as_ptr(&it) == link.as_ptr())
     }
 
     fn adopt_relayed(self: &Arc<Self>, relay: u32, connection: Connection) {
@@ -256,12 +275,19 @@ impl Peer {
     }
 }
 
+async fn replace(peer: Weak<Peer>, link: Weak<Link>, replacement: Replacement) {
+    let user = || peer.upgrade().filter(|peer| peer.uses(&link));
+    if let Some(connection) = replacement.make(|| user().is_some()).await
+        && let Some(peer) = user()
+    {
+        peer.adopt(connection);
+    }
+}
+
 /// Tries the direct way for as long as the `relayed` link is in use. Calls under way end on that
 /// link.
 async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pause: Duration) {
-    let is_in_use = |peer: &Arc<Peer>| {
-        peer.current().is_some_and(|link| Arc::as_ptr(&link) == relayed.as_ptr())
-    };
+    let is_in_use = |peer: &Arc<Peer>| peer.uses(&relayed);
     loop {
         sleep(pause).await;
         let Some(peer) = peer.upgrade().filter(is_in_use) else { return };
@@ -290,16 +316,6 @@ async fn return_to_direct(peer: Weak<Peer>, relayed: Weak<Link>, relay: u32, pau
             Err(_) => {}
         }
     }
-}
-
-/// Returns the connection once large packets have passed it in both directions.
-async fn probed((sender, mut receiver): Connection) -> Result<Connection, WireError> {
-    sender.probe();
-    let answer = timeout(CONNECT_LIMIT, receiver.next()).await;
-    answer
-        .map_err(|_| WireError::Timeout { limit: CONNECT_LIMIT })??
-        .ok_or(WireError::Truncated)?;
-    Ok((sender, receiver))
 }
 
 /// The pause after the one `before`.

@@ -270,7 +270,8 @@ async fn a_relay_passes_no_plain_text_for_a_caller_with_limited_rights() {
 #[tokio::test]
 async fn a_slow_peer_that_answers_pings_keeps_its_connection() {
     let (listener, addr) = listener().await;
-    let caller = Caller(Peer::new(server(addr, 1), Role::Chunkserver, Duration::from_secs(1)));
+    let caller =
+        Caller(Peer::new(server(addr, 1), Role::Chunkserver, Duration::from_secs(1), Choice::Tcp));
     let serving = async {
         let (sender, mut receiver) = accepted(&listener).await;
         let request = receiver.next().await.expect("fine").expect("a frame");

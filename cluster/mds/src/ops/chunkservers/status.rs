@@ -304,6 +304,7 @@ impl Cluster {
         condition.warn_of_tenants(scene.state, scene.topology);
         condition.warn_of_file_systems(scene.state, &self.context.file_placements());
         condition.warn_of_mirrors(scene, &mut self.context.mirrors());
+        condition.warn_of_rdma(&self.context.reports().rdma, scene.state, scene.now);
         condition.warn_of_agents(&self.context.agents(), scene, survey);
         self.context.recovery.amend(scene.state, condition)
     }

@@ -3,6 +3,7 @@
 //!
 //! Has no side effects: callers pass the time.
 
+use super::rdma_failures::RdmaFailures;
 use spline_trust::{Fingerprint, Generation, HostName};
 use spline_types::ChunkserverId;
 use std::collections::BTreeMap;
@@ -98,6 +99,8 @@ pub(crate) struct Reports {
     pub(in crate::ops) used: BTreeMap<(HostName, Generation), Instant>,
     /// When this leader last saw the inventory of a restore, or began.
     pub(in crate::ops) recovered: Instant,
+    /// Where TCP has taken the place of RDMA.
+    pub rdma: RdmaFailures,
     /// The leader.
     pub own: OwnStatus,
     tokens: Vec<(Option<IpAddr>, Instant)>,
@@ -147,6 +150,7 @@ impl Reports {
             misplaced,
             used,
             recovered: now,
+            rdma: RdmaFailures::default(),
             own,
             tokens,
         }

@@ -10,6 +10,7 @@ use spline_metadata::hosts::{HostRow, Roles};
 use spline_metadata::refusal::Refusal;
 use spline_rpc::caller::Origin;
 use spline_rpc::mds as pb;
+use spline_rpc::policy_follower::FAILURES_MAX;
 use spline_trust::{Generation, HostName, PublicKey};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -81,6 +82,11 @@ pub(super) fn note_sightings(reports: &mut Reports, asked: &pb::FollowPolicyRequ
     for plain in asked.plain.iter().take(SIGHTINGS_MAX) {
         if let (Ok(address), Some(at)) = (plain.address.parse(), when(plain.seconds_ago)) {
             reports.note_plain(address, at);
+        }
+    }
+    for failure in asked.rdma_failures.iter().take(FAILURES_MAX) {
+        if let (Ok(from), Ok(to)) = (failure.from.parse(), failure.to.parse()) {
+            reports.rdma.note(from, to, &failure.reason, now);
         }
     }
     for old in asked.old.iter().take(SIGHTINGS_MAX) {
