@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 plain_message! {
     /// The cluster, as `cluster status` shows it.
-    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
     pub struct ClusterStatus from message: pb::StatusReply;
 
     /// The cluster's id, created when the metadata server was first started.
@@ -59,7 +59,7 @@ plain_message! {
 
 plain_message! {
     /// A problem that needs action.
-    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
     pub struct Warning from message: pb::Warning;
 
     /// A word for programs.
@@ -163,7 +163,7 @@ plain_message! {
 
 plain_message! {
     /// A copyset as the metadata server sees it.
-    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
     pub struct Copyset from message: pb::CopysetStatus;
 
     /// Its id.

@@ -1,8 +1,8 @@
-//! Reliable queue pairs of RoCE v2, through libibverbs. The library is loaded at run time, so a host
-//! without it runs all programs.
+//! Reliable queue pairs of RoCE v2, through libibverbs. The library is loaded at run time, so a
+//! host without it runs all programs.
 //!
-//! Called by `spline-carrier`. Must never know: what is sent, credits, threads. A pair only sends and
-//! receives. Neither it nor its memory has any right for a peer.
+//! Called by `spline-carrier`. Must never know: what is sent, credits, threads. A pair only sends
+//! and receives. Neither it nor its memory has any right for a peer.
 
 mod device;
 mod ffi;

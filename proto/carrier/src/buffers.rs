@@ -1,7 +1,8 @@
-//! A channel as a stream for a reading and a writing task, and a handle for a third that watches it.
+//! A channel as a stream for a reading and a writing task, and a handle for a third that watches
+//! it.
 
 use crate::channel::Channel;
-use crate::credit_flow::{Counts, CreditFlow};
+use crate::credit_flow::{CreditFlow, MessageCounts};
 use futures_util::task::AtomicWaker;
 use spline_types::lock::Mutex;
 use std::io::{self, IoSlice};
@@ -205,7 +206,7 @@ impl Monitor {
     }
 
     /// The counts, with the messages that have arrived although nobody reads now.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> MessageCounts {
         let mut state = self.0.state.lock();
         if state.failure.is_none()
             && let Err(error) = self.0.collect(&mut state, None)

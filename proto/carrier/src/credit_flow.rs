@@ -10,7 +10,7 @@ use tokio::io::ReadBuf;
 
 /// The messages of one end, since it was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct MessageCounts {
     /// Those that it has sent,
     pub sent: u64,
     /// and those that have arrived.
@@ -27,12 +27,13 @@ pub(crate) struct CreditFlow {
     unread: VecDeque<usize>,
     /// What was read of the oldest.
     position: usize,
-    counts: Counts,
+    counts: MessageCounts,
 }
 
 impl CreditFlow {
     pub(crate) fn new(channel: Box<dyn Channel>) -> Self {
-        let (unread, counts) = (VecDeque::with_capacity(BUFFERS as usize), Counts::default());
+        let (unread, counts) =
+            (VecDeque::with_capacity(BUFFERS as usize), MessageCounts::default());
         Self { channel, credits: BUFFERS, owed: 0, unread, position: 0, counts }
     }
 
@@ -44,7 +45,7 @@ impl CreditFlow {
         self.credits > 0
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> MessageCounts {
         self.counts
     }
 

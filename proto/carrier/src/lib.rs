@@ -17,7 +17,7 @@ pub mod shared_memory;
 
 pub use buffers::{Buffers, Monitor};
 pub use channel::{BUFFER_BYTES, BUFFERS, Channel, MESSAGES_MAX, Message};
-pub use credit_flow::Counts;
+pub use credit_flow::MessageCounts;
 
 /// Most connections of a process over each of the two carriers. Each has about 1 MiB of buffers.
 const CONNECTIONS_MAX: usize = 256;

@@ -11,8 +11,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::OnceLock;
 
-/// What the peer must know of an endpoint. With verbs, little-endian: number of the pair u32 | first
-/// sequence number u32 | size of packets u8.
+/// What the peer must know of an endpoint. With verbs, little-endian: number of the pair u32 |
+/// first sequence number u32 | size of packets u8.
 pub type Address = [u8; 9];
 
 /// One side of a channel that is not connected yet.

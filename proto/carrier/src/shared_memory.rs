@@ -1,8 +1,8 @@
 //! A channel between two processes of a host: a sealed memfd, and an eventfd for each side.
 //!
-//! The caller binds a [`Mailbox`], and tells its name to the server by another way. The server makes
-//! the memory and [`deliver`]s it there, with a secret that it tells by that other way too. Anybody
-//! may write to the mailbox, but only the caller can read it.
+//! The caller binds a [`Mailbox`], and tells its name to the server by another way. The server
+//! makes the memory and [`deliver`]s it there, with a secret that it tells by that other way too.
+//! Anybody may write to the mailbox, but only the caller can read it.
 //!
 //! The memory has only copies of frames. No peer reaches a guest's memory.
 

@@ -27,6 +27,8 @@ pub struct Build {
     pub(crate) chunkserver_config: &'static str,
     /// Whether its processes are hosts of their own, which speak TLS.
     pub(crate) has_tls: bool,
+    /// Whether it uses no shared memory.
+    pub(crate) is_over_tcp: bool,
 }
 
 impl FromStr for Build {
@@ -56,12 +58,18 @@ impl Build {
             chunkservers: None,
             chunkserver_config: "",
             has_tls: false,
+            is_over_tcp: false,
         }
     }
 
     /// The same build with TLS on all connections.
     pub fn with_tls(&self) -> Self {
         Self { name: format!("{} with TLS", self.name), has_tls: true, ..self.clone() }
+    }
+
+    /// The same build without shared memory.
+    pub(crate) fn over_tcp(&self) -> Self {
+        Self { name: format!("{} over TCP", self.name), is_over_tcp: true, ..self.clone() }
     }
 
     /// The path of one of its programs.
@@ -84,11 +92,12 @@ impl Build {
 
     fn shape(&self) -> anyhow::Result<Shape> {
         ensure_real_disk()?;
-        let initial = |count| &*format!("initial_chunkservers = {count}\n").leak();
+        let initial = self.chunkservers.map(|count| format!("initial_chunkservers = {count}\n"));
+        let carriers = if self.is_over_tcp { "shared_memory = \"off\"\n" } else { "" };
         Ok(Shape {
             chunkservers: self.chunkservers,
             chunkserver_config: self.chunkserver_config,
-            mds_config: self.chunkservers.map_or("", initial),
+            mds_config: (initial.unwrap_or_default() + carriers).leak(),
             default_settings: true,
             copysets: self.copysets,
             build: self.dir.clone(),

@@ -24,8 +24,9 @@ use std::process::Command;
 use std::time::Duration;
 
 /// In the order of the page.
-const PARTS: [&str; 35] = [
+const PARTS: [&str; 36] = [
     "replicated",
+    "carriers",
     "scale",
     "hosts",
     "clones",
@@ -87,6 +88,7 @@ struct Args {
     /// sick disk, link or host, beside Ceph; needs root), upgrade (pauses of guests when the
     /// gateway is replaced), idle, large-disk (a chunkserver with 1 TiB), mds-failover (the leader
     /// of the metadata is killed), idle-cluster, large-cluster (100,000 volumes), drain, cuts,
+    /// carriers (shared memory beside TCP, and beside each --peer),
     /// coding (erasure coding beside replicas, and beside each --peer),
     /// snapshots (writes and reads after them, beside Ceph), diffs (bytes read for one),
     /// layers (reads of a clone, beside Ceph), nbd-tls, backups, tenants, mirrors,
@@ -264,6 +266,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
             let seconds = args.seconds.unwrap_or(REPLICATED_SECONDS);
             replicated::section(workload, &lineup, &replicated::Run { seconds, ..run })
         }
+        "carriers" => replicated::carriers_section(&own, &args.peers, &run),
         "scale" => replicated::scale::section(&own, args.seconds.unwrap_or(REPLICATED_SECONDS)),
         "hosts" => hosts::section(workload, &builds, &run),
         "clones" => replicated::clones::section(&builds, &run),

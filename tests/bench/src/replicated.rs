@@ -178,6 +178,33 @@ fn write_once(jobs: &[Job], workload: &Workload, span: u64) -> anyhow::Result<()
 /// # Errors
 /// If a server does not start, or a request fails.
 pub fn section(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<String> {
+    let head = "\n\
+        ## Our cluster beside its peers\n\n\
+        Three replicas on one disk, uncached. The client is fio, and for a guest's disk the driver of \
+        the `blkio` crate, each with a thread for each volume. CPU is the time of the whole machine \
+        for one request.\n\n\
+        Counts are for one request, in runs of their own: events of the whole machine and of the \
+        servers alone, Raft's log entries and its appends to both followers, and the bytes that \
+        reach the disk for each of the client's, per replica.\n";
+    Ok(head.to_owned() + &all_tables(wanted, lineup, run)?)
+}
+
+/// The same for replicas on the gateway's host, with shared memory and without.
+///
+/// # Errors
+/// As [`section`].
+pub fn carriers_section(own: &Build, peers: &[RunningPeer], run: &Run) -> anyhow::Result<String> {
+    const WANTED: &str = "randread|1M read|1M write|4K randwrite, depth 32";
+    let head = "\n\
+        ## Shared memory beside TCP\n\n\
+        As [above](#our-cluster-beside-its-peers). Over TCP, a read takes the way that it takes to \
+        a replica on another host, but without a network or TLS.\n";
+    let builds = &[own.over_tcp(), own.clone()];
+    let lineup = Lineup { peers, has_ceph: false, builds, write_seconds: None };
+    Ok(head.to_owned() + &all_tables(WANTED, &lineup, run)?)
+}
+
+fn all_tables(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<String> {
     let layouts = LAYOUTS;
     let selections = Vec::from_iter(layouts.iter().filter_map(|it| Selection::of(it, wanted)));
     // A peer with too few volumes is refused now, and not after minutes.
@@ -188,16 +215,7 @@ pub fn section(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<S
             .try_for_each(|peer| peer.volumes(selection.layout.volumes).map(drop))?;
     }
 
-    let mut text = "\n\
-                    ## Our cluster beside its peers\n\n\
-                    Three replicas on one disk, uncached. The client is fio, and for a guest's \
-                    disk the driver of the `blkio` crate, each with a thread for each volume. CPU \
-                    is the time of the whole machine for one request.\n\n\
-                    Counts are for one request, in runs of their own: events of the whole machine \
-                    and of the servers alone, Raft's log entries and its appends to both \
-                    followers, and the bytes that reach the disk for each of the client's, per \
-                    replica.\n"
-        .to_owned();
+    let mut text = String::new();
     for selection in &selections {
         let span = selection.layout.chunks.map_or(run.span, |it| it * u64::from(CHUNK_BYTES));
         text += &tables(selection, lineup, &Run { span, ..*run })?;

@@ -3,8 +3,8 @@
 
 use crate::coverage;
 use crate::plan::{
-    FIRST_CODING_SEED, FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_SMALL_DISK_SEED,
-    FIRST_TENANT_SEED, FIRST_TIER_SEED,
+    FIRST_CODING_SEED, FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_RDMA_SEED,
+    FIRST_SMALL_DISK_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED,
 };
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 /// Of so many seeds of a mixed campaign, one is from each range that has a subject of its own.
 /// No plan depends on this factor.
 const MIXED_SEEDS: u64 = 7;
-/// Of those that are left, one of so many has erasure coding.
+/// Of those that are left, one of so many has erasure coding, and another RDMA.
 const CODING_SEEDS: u64 = 2 * MIXED_SEEDS;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
@@ -54,6 +54,7 @@ impl Campaign {
             3 if self.mixes => FIRST_MIRROR_SEED + seed,
             4 if self.mixes => FIRST_SMALL_DISK_SEED + seed,
             5 if self.mixes && seed % CODING_SEEDS == 5 => FIRST_CODING_SEED + seed / CODING_SEEDS,
+            6 if self.mixes && seed % CODING_SEEDS == 6 => FIRST_RDMA_SEED + seed / CODING_SEEDS,
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -80,6 +81,9 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
+        if self.seeds.start >= FIRST_RDMA_SEED {
+            return coverage::required_of_rdma().collect();
+        }
         if self.seeds.start >= FIRST_CODING_SEED {
             return coverage::required_of_coding().collect();
         }
@@ -98,6 +102,7 @@ impl Campaign {
                 .chain(coverage::required_of_mirrors())
                 .chain(coverage::required_of_small_disks())
                 .chain(coverage::required_of_coding())
+                .chain(coverage::required_of_rdma())
                 .filter(|_| self.mixes),
         );
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {

@@ -328,6 +328,15 @@ pub(crate) fn required_of_coding() -> impl Iterator<Item = String> {
     Scenario::OF_CODING.into_iter().map(Scenario::counter).chain(others.map(ToString::to_string))
 }
 
+/// What seeds with RDMA must reach.
+pub(crate) fn required_of_rdma() -> impl Iterator<Item = String> {
+    let own =
+        ["fault.rdma_driver", "path.rdma_credits", "path.rdma_pair_failed", "check.rdma_pause"];
+    [Fault::DroppedRdma.counter(), Step::SwitchRdma.counter()]
+        .into_iter()
+        .chain(own.map(String::from))
+}
+
 /// All counts, as `name=count`.
 pub(crate) fn report() -> String {
     let counts = COUNTS.lock();

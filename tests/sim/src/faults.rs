@@ -8,7 +8,7 @@ use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId};
 use crate::plan::{any, chance, draw, one_of, up_to};
-use crate::{coverage, slot_audit, takeovers, trace};
+use crate::{coverage, rdma, slot_audit, takeovers, trace};
 use spline_types::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -47,6 +47,8 @@ pub(crate) enum Fault {
     /// Only its own machine reaches a chunkserver. A follower then lags, while the gateway beside
     /// it still gets grants.
     BlockedPort,
+    /// TCP goes on.
+    DroppedRdma,
     SlowNetwork,
     /// Connections break, and lose what was on its way.
     Reset,
@@ -121,7 +123,9 @@ impl Fault {
         match self {
             Kill | KillGateway | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
             KillClient | KillFileServers | KillBoth | PowerCutOfBoth => Part::Machine,
-            Isolation | OneWayPartition | BlockedPort | SlowNetwork | Reset => Part::Network,
+            Isolation | OneWayPartition | BlockedPort | DroppedRdma | SlowNetwork | Reset => {
+                Part::Network
+            }
             SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => {
                 Part::Disk
             }
@@ -196,6 +200,9 @@ pub(crate) fn disturb_network(
     host: HostId,
     wait: impl FnOnce(),
 ) -> bool {
+    if fault == Fault::DroppedRdma {
+        return rdma::drop_packets(host, wait);
+    }
     if fault == Fault::BlockedPort {
         on_network(|network, _| network.block(host, CHUNKSERVER_PORT));
         wait();

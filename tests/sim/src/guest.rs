@@ -366,7 +366,10 @@ impl Guest {
                 request.number,
                 answer.as_ref().map(drop)
             ));
-            self.unanswered.borrow_mut().remove(&request.number);
+            let answered = self.unanswered.borrow_mut().remove(&request.number);
+            answered.iter().for_each(|it| {
+                crate::rdma::check_wait(&self.cluster.plan, kernel::now() - it.since)
+            });
             let answer = answer.inspect_err(|fault| self.judge(&request, *fault));
             self.record(&request, attempt, answer.ok());
         };

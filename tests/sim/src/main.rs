@@ -9,7 +9,7 @@
 //! `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
 //! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks,
-//! `ownership` counts what users own.
+//! `ownership` counts what users own. `rdma` takes the place of libibverbs.
 
 mod allocator;
 mod campaign;
@@ -30,6 +30,7 @@ mod merge_audit;
 mod operator;
 mod ownership;
 mod plan;
+mod rdma;
 mod run;
 mod sectors;
 mod slot_audit;
@@ -58,8 +59,9 @@ struct Flags {
     verbose: bool,
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
     /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, those from
-    /// 17179869184 on two sites, those from 21474836480 on small disks, and those from 25769803776
-    /// on erasure coding [default: a random one, and all kinds]
+    /// 17179869184 on two sites, those from 21474836480 on small disks, those from 25769803776 on
+    /// erasure coding, and those from 30064771072 on RDMA
+    /// [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

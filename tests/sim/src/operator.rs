@@ -7,6 +7,7 @@ mod calls;
 mod coding;
 mod disasters;
 mod pools;
+mod rdma;
 mod servers;
 mod shared_files;
 pub(crate) mod sites;
@@ -73,6 +74,8 @@ pub(crate) enum Step {
     LoseShards,
     /// Coding is off for a while, for the pool or for a volume.
     SwitchCoding,
+    /// RDMA is off for a moment.
+    SwitchRdma,
     /// Of a chunkserver's directory.
     PutBackCopy,
     TransferLeadership,
@@ -150,6 +153,7 @@ impl Step {
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
             LoseTwoDisks | LoseShards | SwitchCoding => Level::CODING,
+            SwitchRdma => Level::CARRIERS,
             Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore | LoseObjects => {
                 Level::FILE_SYSTEMS
             }
@@ -193,6 +197,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     }
     if calls.cluster.plan.codes {
         coding::turn_on(&calls).await;
+    }
+    if calls.cluster.plan.has_rdma {
+        rdma::turn_on(&calls).await;
     }
     if calls.cluster.plan.has_tier_history {
         return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
@@ -354,6 +361,7 @@ async fn work_on_servers(calls: &Calls, servers: &Servers) {
         Step::SetReplicas => servers.set_replicas().await,
         Step::TransferLeadership => servers.transfer_leadership().await,
         Step::SwitchCoding => coding::switch(calls).await,
+        Step::SwitchRdma => rdma::switch(calls).await,
         Step::PutBackCopy => disasters::put_back_copy(calls, servers).await,
         _ => servers.begin_scrub().await,
     })

@@ -4,6 +4,7 @@
 //! meet.
 
 mod coding;
+mod rdma;
 mod small_disks;
 
 pub(crate) use small_disks::{Scenario, SmallDisks};
@@ -28,6 +29,8 @@ pub(crate) const FIRST_MIRROR_SEED: u64 = 4 << 32;
 pub(crate) const FIRST_SMALL_DISK_SEED: u64 = 5 << 32;
 /// From this one on, seeds have erasure coding.
 pub(crate) const FIRST_CODING_SEED: u64 = 6 << 32;
+/// From this one on, seeds have RDMA.
+pub(crate) const FIRST_RDMA_SEED: u64 = 7 << 32;
 /// The multiples of this begin no higher than the level of the last release.
 const RELEASED_LEVEL_SEEDS: u64 = 13;
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
@@ -217,6 +220,7 @@ pub(crate) struct Plan {
     pub(crate) has_sites: bool,
     /// Data is coded a second after its last change.
     pub(crate) codes: bool,
+    pub(crate) has_rdma: bool,
     /// Space is short, and a scenario runs beside the faults.
     pub(crate) small_disks: Option<SmallDisks>,
     /// Each as often as its weight. So are the steps.
@@ -297,6 +301,7 @@ impl Plan {
             has_tenants: false,
             has_sites: false,
             codes: false,
+            has_rdma: false,
             small_disks: None,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
@@ -304,6 +309,7 @@ impl Plan {
         };
         let plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_RDMA_SEED => plan.with_rdma(seed),
             _ if seed >= FIRST_CODING_SEED => plan.with_coding(seed),
             _ if seed >= FIRST_SMALL_DISK_SEED => plan.with_small_disks(seed),
             _ if seed >= FIRST_MIRROR_SEED => plan.with_sites(),
@@ -319,7 +325,7 @@ impl Plan {
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         };
-        let needs_newest = plan.small_disks.is_some() || plan.codes;
+        let needs_newest = plan.small_disks.is_some() || plan.codes || plan.has_rdma;
         let plan = if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && !needs_newest {
             Self { level: plan.level.min(Level::SALVAGE.get()), ..plan }
         } else {

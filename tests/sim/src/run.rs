@@ -88,6 +88,9 @@ fn set_up(seed: u64) -> Rc<Cluster> {
         spline_trust::install(spline_trust::Trust::simulated(Default::default()));
     }
 
+    if plan.has_rdma {
+        crate::rdma::install();
+    }
     let cluster = Cluster::start(plan, "");
     if cluster.plan.encrypts {
         let roles = [Role::Gateway, Role::FileServer, Role::Mount];

@@ -321,6 +321,12 @@ mod coding {
     }
 }
 
+#[test]
+fn guests_pause_only_briefly_when_rdma_fails_alone() {
+    const FIRST: u64 = 7 << 32;
+    reach_with((FIRST + 1..).step_by(2).take(24), &["check.rdma_pause", "path.rdma_pair_failed"]);
+}
+
 mod soak {
     use super::*;
 

@@ -187,7 +187,7 @@ fn is_recovering(status: &ClusterStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_rpc::mds as pb;
+    use spline_admin::cluster::Warning;
 
     /// One copyset with replicas on chunkservers 1 to 3, and shards on 1 to 6. Number 7 has none.
     fn status(down: &[u32], warnings: &[&str]) -> ClusterStatus {
@@ -199,15 +199,15 @@ mod tests {
             members: vec![1, 2, 3],
             shards: (1..=6).collect(),
             state: CopysetState::Healthy,
-            ..pb::CopysetStatus::default().into()
+            ..Copyset::default()
         };
         let warning =
-            |kind: &&str| pb::Warning { kind: (*kind).into(), ..Default::default() }.into();
+            |kind: &&str| Warning { kind: (*kind).to_owned().into(), ..Warning::default() };
         ClusterStatus {
             chunkservers: (1..=7).map(server).collect(),
             copysets: vec![copyset],
             warnings: warnings.iter().map(warning).collect(),
-            ..pb::StatusReply::default().into()
+            ..ClusterStatus::default()
         }
     }
 

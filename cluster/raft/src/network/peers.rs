@@ -223,8 +223,8 @@ impl Peer {
         Link::start(self.reachability.clone(), sender, receiver, self.metrics.clone())
     }
 
-    /// Streams never leave a connection by themselves, so the old one is cut. They go on at once, as
-    /// after any broken connection.
+    /// Streams never leave a connection by themselves, so the old one is cut. They go on at once,
+    /// as after any broken connection.
     async fn replace(peer: Weak<Self>, old: Weak<Link>, replacement: Replacement) {
         let is_live = || old.upgrade().is_some_and(|it| !it.broken.load(Ordering::Acquire));
         let made = replacement.make(is_live).await;

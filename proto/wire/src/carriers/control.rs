@@ -1,8 +1,8 @@
 //! The TCP connection beside another carrier. The two end together.
 //!
-//! It also tells a path that fails alone from a peer that is slow or gone. If nothing comes back over
-//! RDMA, the caller asks here how many messages the server has sent and received. Only a message that
-//! is missing while TCP works counts against the carrier.
+//! It also tells a path that fails alone from a peer that is slow or gone. If nothing comes back
+//! over RDMA, the caller asks here how many messages the server has sent and received. Only a
+//! message that is missing while TCP works counts against the carrier.
 
 use super::message::Message;
 use super::{CarrierError, STEP_LIMIT, at};
@@ -10,18 +10,18 @@ use crate::connection::{Connection, FrameReceiver, FrameSender, say};
 use crate::error::WireError;
 use crate::frame::Kind;
 use spline_carrier::choice::{self, Path};
-use spline_carrier::{Carrier, Counts, Monitor};
+use spline_carrier::{Carrier, MessageCounts, Monitor};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The caller asks if nothing has arrived for so long after it has sent.
 const QUIET_TIME: Duration = Duration::from_millis(50);
-/// A message is lost if it takes longer: time for two repeats. Both times together are less than the
-/// silence after which a guest's connection ends, which would not tell whose fault that is.
+/// A message is lost if it takes longer: time for two repeats. Both times together are less than
+/// the silence after which a guest's connection ends, which would not tell whose fault that is.
 const TRANSIT_MAX: Duration = Duration::from_millis(200);
-/// An idle caller asks so often, and its server waits three times as long. Pairs are few, and one of
-/// a host that has vanished would stay for ever.
+/// An idle caller asks so often, and its server waits three times as long. Pairs are few, and one
+/// of a host that has vanished would stay for ever.
 const IDLE_TIME: Duration = Duration::from_mins(1);
 
 const SILENT: &str = "RoCE packets do not arrive although TCP works, check the switches and \
@@ -90,7 +90,7 @@ impl Control {
                     None => return,
                 },
                 heard = self.hear() => match heard {
-                    Ok(Message::Count) => (Message::Counts(monitor.counts()), false),
+                    Ok(Message::Count) => (Message::Counted(monitor.counts()), false),
                     _ => return,
                 },
                 () = sleep(3 * IDLE_TIME), if may_vanish => return,
@@ -107,7 +107,7 @@ impl Control {
             return self.meanwhile(std::future::pending()).await;
         }
 
-        let (mut last, mut asked) = (Counts::default(), tokio::time::Instant::now());
+        let (mut last, mut asked) = (MessageCounts::default(), tokio::time::Instant::now());
         loop {
             let _ = self.meanwhile(timeout(IDLE_TIME, monitor.sent_more_than(last.sent))).await?;
             self.meanwhile(sleep(QUIET_TIME)).await?;
@@ -135,9 +135,9 @@ impl Control {
         }
     }
 
-    async fn count(&mut self) -> Result<Counts, CarrierError> {
+    async fn count(&mut self) -> Result<MessageCounts, CarrierError> {
         match self.ask(Message::Count).await? {
-            Message::Counts(counts) => Ok(counts),
+            Message::Counted(counts) => Ok(counts),
             other => Err(other.unexpected().into()),
         }
     }

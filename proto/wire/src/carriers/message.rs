@@ -4,7 +4,7 @@ use crate::error::WireError;
 use crate::greeting::REASON_BYTES_MAX;
 use bytes::{Buf, Bytes};
 use spline_carrier::shared_memory::Token;
-use spline_carrier::{Counts, rdma};
+use spline_carrier::{MessageCounts, rdma};
 
 /// What is said on a control connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,7 +22,7 @@ pub(super) enum Message {
     /// The caller asks for the server's counts,
     Count,
     /// which are these: sent u64 | received u64, little-endian.
-    Counts(Counts),
+    Counted(MessageCounts),
 }
 
 impl Message {
@@ -34,7 +34,7 @@ impl Message {
             Self::Failed(reason) => [&[4], reason.as_bytes()].concat(),
             Self::Ready => vec![5],
             Self::Count => vec![6],
-            Self::Counts(it) => {
+            Self::Counted(it) => {
                 [&[7][..], &it.sent.to_le_bytes(), &it.received.to_le_bytes()].concat()
             }
         }
@@ -53,7 +53,7 @@ impl Message {
                 }
                 5 => Self::Ready,
                 6 => Self::Count,
-                7 => Self::Counts(Counts {
+                7 => Self::Counted(MessageCounts {
                     sent: rest.try_get_u64_le().ok()?,
                     received: rest.try_get_u64_le().ok()?,
                 }),
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn messages_have_these_bytes() {
-        let counts = Message::Counts(Counts { sent: 0x0201, received: 3 });
+        let counts = Message::Counted(MessageCounts { sent: 0x0201, received: 3 });
         let golden: [(_, &[u8]); _] = [
             (Message::SharedMemory(*b"0123456789abcdef"), b"\x010123456789abcdef"),
             (Message::Rdma(*b"123456789"), b"\x02123456789"),

@@ -380,13 +380,16 @@ impl Network {
     }
 
     fn longest_delay(&self, id: SocketId) -> Duration {
-        let socket = &self.sockets[id.0];
-        if socket.host == socket.remote.0 {
+        self.longest_delay_between(self.sockets[id.0].host, self.sockets[id.0].remote.0)
+    }
+
+    pub(crate) fn longest_delay_between(&self, from: HostId, to: HostId) -> Duration {
+        if from == to {
             return self.delay_max;
         }
 
         let slowness = |host| self.slow.get(&host).copied().unwrap_or_default();
-        self.delay_max + slowness(socket.host) + slowness(socket.remote.0)
+        self.delay_max + slowness(from) + slowness(to)
     }
 
     fn transmit(&mut self, id: SocketId, packet: Packet, now: Duration) {
@@ -402,7 +405,12 @@ impl Network {
     fn is_passable(&self, id: SocketId) -> bool {
         let Socket { host, remote: (to, port), .. } = self.sockets[id.0];
         let is_blocked = host != to && self.blocked.contains(&(to, port));
-        !is_blocked && !self.cuts.contains(&(host, to)) && !self.off.contains(&to)
+        !is_blocked && self.passes(host, to)
+    }
+
+    /// Whether any packet gets from one host to the other.
+    pub(crate) fn passes(&self, from: HostId, to: HostId) -> bool {
+        !self.cuts.contains(&(from, to)) && !self.off.contains(&to)
     }
 
     fn retransmit(&mut self, now: Duration) {

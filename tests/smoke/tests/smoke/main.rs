@@ -39,6 +39,7 @@ mod nbd_tls;
 mod nvme;
 mod quotas;
 mod replicas;
+mod shared_memory;
 mod takeover;
 mod tenants;
 mod trash;

@@ -1,5 +1,5 @@
-//! The changes that wait for space on this server. Each volume has at most one, so that all have the
-//! same chance to get the next free slot.
+//! The changes that wait for space on this server. Each volume has at most one, so that all have
+//! the same chance to get the next free slot.
 
 use spline_types::VolumeId;
 use spline_types::lock::Mutex;
