@@ -57,7 +57,7 @@ FIRST_TESTS = ((kind(lib) $(foreach name,$(LATER_PACKAGES),- package(=$(name))))
 # The steps of make lint besides rustfmt. `make test-all LINTS=` leaves them out.
 LINTS ?= clippy,lint-scripts
 # The parts of make nightly, and the time after which a part is stopped.
-PARTS ?= cluster grey variants guests files nvme kubernetes failover openstack upgrade older sim workflows
+PARTS ?= cluster grey variants guests files nvme kubernetes failover rdma openstack upgrade older sim workflows
 PART_LIMIT ?= 75m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
@@ -130,7 +130,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools release-programs guest-images \
-	nightly nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint oidc-provider \
+	nightly nightly-rdma nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint oidc-provider \
 	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
 # With spline-features and --examples, the tests need no second build: see tests/features/Cargo.toml.
@@ -202,7 +202,7 @@ clippy:
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 
 lint-scripts: tools eslint lint-openstack
-	shellcheck $(filter-out %-budgets,$(wildcard .ci/*)) packaging/build-* $(addprefix packaging/,crate-licences glibc-version install-archive oci-archive release-notes)
+	shellcheck $(filter-out %-budgets,$(wildcard .ci/*)) qemu/guest-rdma tests/rdma/* packaging/build-* $(addprefix packaging/,crate-licences glibc-version install-archive oci-archive release-notes)
 
 tests-default:
 	$(NEXTEST) --tests --test-threads $(JOBS) --no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
@@ -222,7 +222,7 @@ NIGHTLY_PARTS = $(PARTS:%=nightly-%)
 NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests files nvme kubernetes failover)
 NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
 # These run Spline in emulated guests, where a debug build is too slow.
-NEEDS_OPTIMISED = $(addprefix nightly-,guests files nvme kubernetes failover)
+NEEDS_OPTIMISED = $(addprefix nightly-,guests files nvme kubernetes failover rdma)
 nightly: root toolchain
 	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
@@ -252,6 +252,9 @@ $(NEEDS_OPTIMISED): export SPLINE_BIN_DIR = $(abspath $(TARGET)/release)
 # Some tests have further cases from two rounds on.
 nightly-variants: export SPLINE_ROUNDS = 2
 nightly-variants: export SPLINE_S3_SERVER = seaweedfs
+
+nightly-rdma:
+	tests/rdma/run "$(SPLINE_BIN_DIR)"
 
 nightly-openstack: test-openstack
 nightly-upgrade: upgrade

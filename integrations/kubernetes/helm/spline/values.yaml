@@ -93,6 +93,11 @@ storageClasses:
     reclaimPolicy: Delete
     parameters: {shared: "true"}
 
+# Makes the storage pods privileged, as the data pods are, so that they get the nodes' RDMA devices.
+# With a device plugin, name its resource in storage.resources instead. See docs/operations/rdma.md.
+rdma:
+  enabled: false
+
 # Further lines for the servers' TOML files, see docs/reference/configuration.md.
 config:
   gateway: ""

@@ -87,8 +87,12 @@ spec:
             - --metrics-listen=0.0.0.0:9762
             {{- end }}
           securityContext:
+            {{- if .Values.rdma.enabled }}
+            privileged: true
+            {{- else }}
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL], add: [CHOWN, DAC_OVERRIDE, FOWNER, IPC_LOCK]}
+            {{- end }}
             # The runtimes' default profiles forbid io_uring.
             seccompProfile: {type: Unconfined}
           resources: {{ toJson $storage.resources }}
