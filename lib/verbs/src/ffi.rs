@@ -287,7 +287,7 @@ impl<T> Owned<T> {
 
 impl<T> Drop for Owned<T> {
     fn drop(&mut self) {
-        // SAFETY: it is destroyed once. If that fails, closing the device frees it.
+        // SAFETY: it is destroyed once. That fails only if the device was removed.
         unsafe { (self.destroy)(self.get()) };
     }
 }

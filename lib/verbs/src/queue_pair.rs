@@ -18,9 +18,10 @@ use std::ptr::null_mut;
 const SENDS_MAX: u32 = 256;
 /// Sequence numbers of packets have 24 bits.
 const SEQUENCE_MASK: u32 = (1 << 24) - 1;
-/// A packet is sent again after 4.096 µs times 2 to this power: 67 ms.
-const TIMEOUT_EXPONENT: u8 = 14;
-/// The most that a pair can count.
+/// A packet is sent again after 4.096 µs times 2 to this power: 34 ms. A card may take four
+/// times as long, which must still be less than the time after which a path is given up.
+const TIMEOUT_EXPONENT: u8 = 13;
+/// The most that a pair can count. For a receiver without a buffer, it means no limit.
 const RETRIES: u8 = 7;
 /// How long a sender pauses if no buffer is posted: 0.64 ms. Credits keep that from happening.
 const NOT_READY_CODE: u8 = 12;

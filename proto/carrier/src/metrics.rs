@@ -31,7 +31,7 @@ pub(crate) fn count_failures(carrier: Carrier, count: u64) {
     }
 }
 
-/// MessageCounts a connection until it is dropped.
+/// Counts a connection until it is dropped.
 #[derive(Debug)]
 pub struct Counted(Gauge);
 

@@ -1,8 +1,7 @@
 //! A channel between two processes of a host: a sealed memfd, and an eventfd for each side.
 //!
-//! The caller binds a [`Mailbox`], and tells its name to the server by another way. The server
-//! makes the memory and [`deliver`]s it there, with a secret that it tells by that other way too.
-//! Anybody may write to the mailbox, but only the caller can read it.
+//! The caller binds a [`MemorySender`], the server a [`MemoryReceiver`], and each tells the other
+//! its name by another way. The caller then makes the memory, and sends it.
 //!
 //! The memory has only copies of frames. No peer reaches a guest's memory.
 
@@ -21,107 +20,123 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketAddrUnix, recvmsg, sendmsg_addr,
 };
 use rustix::rand::{GetRandomFlags, getrandom};
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io;
 use std::mem::MaybeUninit;
+use std::net::Shutdown;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{Interest, ReadBuf};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// A name or a secret.
-pub type Token = [u8; 16];
+/// The random part of the name of an abstract unix socket.
+pub type SocketName = [u8; 16];
 
-/// The memory, the caller's eventfd and the server's.
+/// The memory, the server's eventfd and the caller's.
 const DESCRIPTORS: usize = 3;
-/// Most datagrams of strangers that are passed over.
-const STRAYS_MAX: usize = 1024;
 
 static ROOM: Semaphore = Semaphore::const_new(CONNECTIONS_MAX);
 
-/// An abstract unix socket, at which a caller gets its end of a channel.
-pub struct Mailbox {
+/// The caller's socket, which only sends.
+pub struct MemorySender(NamedSocket);
+
+/// The server's socket, which only one [`MemorySender`] can write to.
+pub struct MemoryReceiver(NamedSocket);
+
+struct NamedSocket {
     socket: UnixDatagram,
-    name: Token,
+    name: SocketName,
     permit: SemaphorePermit<'static>,
 }
 
-impl Mailbox {
+impl NamedSocket {
+    /// Every user can see the name, so `restrict` comes first. A stranger could otherwise fill the
+    /// queue, or send a descriptor whose close blocks this thread.
+    fn bind(restrict: impl FnOnce(&UnixDatagram) -> io::Result<()>) -> io::Result<Self> {
+        let permit = ROOM.try_acquire().map_err(|_| too_many())?;
+        let socket = UnixDatagram::unbound()?;
+        restrict(&socket)?;
+
+        let mut name = SocketName::default();
+        getrandom(&mut name, GetRandomFlags::empty())?;
+        rustix::net::bind(&socket, &address_of(name)?)?;
+        Ok(Self { socket, name, permit })
+    }
+}
+
+impl MemorySender {
     /// Binds one with a random name.
     ///
     /// # Errors
     /// If the process has too many channels, or may have no such socket.
     pub fn bind() -> io::Result<Self> {
-        let (permit, name) = (ROOM.try_acquire().map_err(|_| too_many())?, random()?);
-        let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(address_of(name))?)?;
-        Ok(Self { socket, name, permit })
+        NamedSocket::bind(|socket| socket.shutdown(Shutdown::Read)).map(Self)
     }
 
     /// What the server must be told.
-    pub fn name(&self) -> Token {
-        self.name
+    pub fn name(&self) -> SocketName {
+        self.0.name
     }
 
-    /// Takes what was delivered with this secret. Needs a runtime.
+    /// Makes a channel, and sends the server its end. Returns the caller's end. Needs a runtime.
     ///
     /// # Errors
-    /// If that is not there, or is not the memory of a channel.
-    pub fn take(self, secret: Token) -> io::Result<Box<dyn Channel>> {
-        for _ in 0..STRAYS_MAX {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-            let (mut control, mut shown) = (RecvAncillaryBuffer::new(&mut space), Token::default());
-            let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-            recvmsg(&self.socket, &mut [IoSliceMut::new(&mut shown)], &mut control, flags)?;
+    /// If there is no memory, or no such receiver on this host.
+    pub fn send(self, receiver: SocketName) -> io::Result<Box<dyn Channel>> {
+        let doorbell = || eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
+        let (memory, other, own) = (mapping::create()?, doorbell()?, doorbell()?);
 
-            if let Some(RecvAncillaryMessage::ScmRights(all)) = control.drain().next()
-                && let Ok([memory, own, other]) = <[_; DESCRIPTORS]>::try_from(Vec::from_iter(all))
-                && shown == secret
-            {
-                return End::boxed(
-                    Mapping::of(&memory)?,
-                    Direction::ToServer,
-                    own,
-                    other,
-                    self.permit,
-                );
-            }
-        }
-        Err(io::Error::other("other processes flood the socket for the memory"))
+        let descriptors = [memory.as_fd(), other.as_fd(), own.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        let to = address_of(receiver)?;
+        sendmsg_addr(&self.0.socket, &to, &[], &mut control, SendFlags::DONTWAIT)?;
+
+        End::boxed(Mapping::of(&memory)?, Direction::ToServer, own, other, self.0.permit)
     }
 }
 
-/// Makes a channel, and sends the caller's end to a mailbox. Returns the server's end, and the
-/// secret. Needs a runtime.
-///
-/// # Errors
-/// If the process has too many channels, or the mailbox is not on this host.
-pub fn deliver(mailbox: Token) -> io::Result<(Box<dyn Channel>, Token)> {
-    let (permit, secret) = (ROOM.try_acquire().map_err(|_| too_many())?, random()?);
-    let doorbell = || eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
-    let (memory, other, own) = (mapping::create()?, doorbell()?, doorbell()?);
+impl MemoryReceiver {
+    /// Binds one with a random name, for this sender.
+    ///
+    /// # Errors
+    /// If the process has too many channels, or the sender is not on this host.
+    pub fn bind(sender: SocketName) -> io::Result<Self> {
+        NamedSocket::bind(|socket| Ok(rustix::net::connect(socket, &address_of(sender)?)?))
+            .map(Self)
+    }
 
-    let descriptors = [memory.as_fd(), other.as_fd(), own.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    let to = SocketAddrUnix::new_abstract_name(address_of(mailbox).as_bytes())?;
-    let (socket, data) = (UnixDatagram::unbound()?, [IoSlice::new(&secret)]);
-    sendmsg_addr(socket, &to, &data, &mut control, SendFlags::DONTWAIT)?;
+    /// What the caller must be told.
+    pub fn name(&self) -> SocketName {
+        self.0.name
+    }
 
-    Ok((End::boxed(Mapping::of(&memory)?, Direction::ToCaller, own, other, permit)?, secret))
+    /// Takes the server's end of the channel, without waiting. Needs a runtime.
+    ///
+    /// # Errors
+    /// If nothing was sent, or not the memory of a channel.
+    pub fn receive(self) -> io::Result<Box<dyn Channel>> {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+        recvmsg(&self.0.socket, &mut [], &mut control, flags)?;
+
+        if let Some(RecvAncillaryMessage::ScmRights(all)) = control.drain().next()
+            && let Ok([memory, own, other]) = <[_; DESCRIPTORS]>::try_from(Vec::from_iter(all))
+        {
+            let memory = Mapping::of(&memory)?;
+            return End::boxed(memory, Direction::ToCaller, own, other, self.0.permit);
+        }
+        Err(io::Error::other("the descriptors have not arrived, check the limit of open files"))
+    }
 }
 
-fn address_of(name: Token) -> String {
-    format!("spline-carrier-{:032x}", u128::from_le_bytes(name))
-}
-
-fn random() -> io::Result<Token> {
-    let mut token = Token::default();
-    getrandom(&mut token, GetRandomFlags::empty())?;
-    Ok(token)
+fn address_of(name: SocketName) -> io::Result<SocketAddrUnix> {
+    let name = format!("spline-carrier-{:032x}", u128::from_le_bytes(name));
+    Ok(SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
 /// One end of the channel.

@@ -23,7 +23,7 @@ use futures_util::future::BoxFuture;
 use message::Message;
 use spline_carrier::choice::{self, Path};
 use spline_carrier::metrics::Counted;
-use spline_carrier::shared_memory::{self, Mailbox};
+use spline_carrier::shared_memory::{MemoryReceiver, MemorySender};
 use spline_carrier::{Buffers, Carrier, Channel, rdma};
 use spline_trust::{Ends, PeerKind, Role, Stream, Trust};
 use spline_types::Level;
@@ -126,7 +126,7 @@ impl Replacement {
         let failed = |error| CarrierError::Failed(at(path.here, error));
         let half = match path.carrier {
             Carrier::Rdma => Half::Endpoint(rdma::open(path.here).await.map_err(failed)?),
-            _ => Half::Mailbox(Mailbox::bind().map_err(failed)?),
+            _ => Half::Memory(MemorySender::bind().map_err(failed)?),
         };
 
         let (sender, mut receiver) = connection::connect(*addr, role, greeting, STEP_LIMIT).await?;
@@ -137,7 +137,7 @@ impl Replacement {
         let mut control = Control::new((sender, receiver), *path);
 
         let channel = match (control.ask(half.offer()).await?, half) {
-            (Message::SharedMemory(secret), Half::Mailbox(mailbox)) => mailbox.take(secret),
+            (Message::SharedMemory(receiver), Half::Memory(sender)) => sender.send(receiver),
             (Message::Rdma(theirs), Half::Endpoint(own)) => own.connect(path.there, theirs).await,
             (Message::NotYet, _) => return Err(CarrierError::NotYet),
             (other, _) => return Err(other.unexpected().into()),
@@ -166,15 +166,31 @@ impl Replacement {
 
 /// What a caller has before it offers a carrier.
 enum Half {
-    Mailbox(Mailbox),
+    Memory(MemorySender),
     Endpoint(Box<dyn rdma::Endpoint>),
 }
 
 impl Half {
     fn offer(&self) -> Message {
         match self {
-            Self::Mailbox(mailbox) => Message::SharedMemory(mailbox.name()),
+            Self::Memory(sender) => Message::SharedMemory(sender.name()),
             Self::Endpoint(endpoint) => Message::Rdma(endpoint.address()),
+        }
+    }
+}
+
+/// What a server has when it answers an offer.
+enum Accepted {
+    Memory(MemoryReceiver),
+    Connected(Box<dyn Channel>),
+}
+
+impl Accepted {
+    /// Once the caller is ready.
+    fn into_channel(self) -> std::io::Result<Box<dyn Channel>> {
+        match self {
+            Self::Memory(receiver) => receiver.receive(),
+            Self::Connected(channel) => Ok(channel),
         }
     }
 }
@@ -195,7 +211,7 @@ pub fn accept<'a>(
         let path = path_of(ends).unwrap_or(Path { carrier: Carrier::Tcp, here, there });
         let mut control = Control::new(connection, path);
 
-        let (channel, answer) = match answer(ends, path, Message::decode(&offer.meta)?).await {
+        let (accepted, answer) = match answer(ends, path, Message::decode(&offer.meta)?).await {
             Ok(made) => made,
             Err(CarrierError::NotYet) => return control.say(Message::NotYet).await.map(|()| None),
             Err(error) => {
@@ -208,7 +224,12 @@ pub fn accept<'a>(
             _ => return Ok(None),
         }
 
-        let (pipe, monitor) = Buffers::new(channel);
+        let (pipe, monitor) = match accepted.into_channel() {
+            Ok(channel) => Buffers::new(channel),
+            Err(error) => {
+                return control.say(Message::Failed(at(here, error))).await.map(|()| None);
+            }
+        };
         tokio::spawn(control.watch_as_server(monitor).boxed());
         Ok(Some(trust.accept_beside(ends, pipe).await?))
     };
@@ -220,18 +241,20 @@ async fn answer(
     ends: &Ends,
     path: Path,
     offer: Message,
-) -> Result<(Box<dyn Channel>, Message), CarrierError> {
+) -> Result<(Accepted, Message), CarrierError> {
     let failed = |error: std::io::Error| CarrierError::Failed(error.to_string());
     match (offer, path.carrier) {
         _ if !choice::is_allowed(path.carrier) => Err(CarrierError::NotYet),
-        (Message::SharedMemory(mailbox), Carrier::SharedMemory) if ends.peer.is_proven() => {
-            let (channel, secret) = shared_memory::deliver(mailbox).map_err(failed)?;
-            Ok((channel, Message::SharedMemory(secret)))
+        (Message::SharedMemory(sender), Carrier::SharedMemory) if ends.peer.is_proven() => {
+            let receiver = MemoryReceiver::bind(sender).map_err(failed)?;
+            let answer = Message::SharedMemory(receiver.name());
+            Ok((Accepted::Memory(receiver), answer))
         }
         (Message::Rdma(theirs), Carrier::Rdma) if ends.peer.tenant().is_none() => {
             let own = rdma::open(path.here).await.map_err(failed)?;
             let answer = Message::Rdma(own.address());
-            Ok((own.connect(path.there, theirs).await.map_err(failed)?, answer))
+            let channel = own.connect(path.there, theirs).await.map_err(failed)?;
+            Ok((Accepted::Connected(channel), answer))
         }
         _ => Err(CarrierError::Failed(format!("{} gets no such carrier", ends.peer))),
     }

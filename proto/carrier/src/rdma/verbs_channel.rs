@@ -140,11 +140,8 @@ impl Channel for End {
             return Poll::Ready(self.pair.get().arm().map_err(io::Error::other));
         }
 
-        let mut readiness = ready!(self.events.poll_read_ready(cx))?;
-        if readiness.ready().is_read_closed() {
-            return Poll::Ready(Err(io::Error::other("the RDMA device was removed")));
-        }
-        readiness.clear_ready();
+        // A device that is removed wakes nobody. The next send fails, or is found missing.
+        ready!(self.events.poll_read_ready(cx))?.clear_ready();
         self.is_armed = !self.pair.get().take_events();
         Poll::Ready(Ok(()))
     }

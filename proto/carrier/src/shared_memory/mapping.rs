@@ -5,7 +5,9 @@
 
 use super::ring::Ring;
 use crate::channel::{BUFFER_BYTES, BUFFERS};
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate};
+use rustix::fs::{
+    FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, fcntl_get_seals, fstat,
+};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use std::io;
 use std::ops::Range;
@@ -38,7 +40,8 @@ impl Direction {
 pub(super) fn create() -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let memory = rustix::fs::memfd_create("spline-carrier", flags)?;
-    ftruncate(&memory, BYTES as u64)?;
+    // A page that is refused at its first use would kill the process.
+    fallocate(&memory, FallocateFlags::empty(), 0, BYTES as u64)?;
     fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
     Ok(memory)
 }

@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn pair() -> [(Buffers, Monitor); 2] {
-    let mailbox = Mailbox::bind().expect("binds");
-    let (server, secret) = deliver(mailbox.name()).expect("delivers");
-    [mailbox.take(secret).expect("is there"), server].map(Buffers::new)
+    let sender = MemorySender::bind().expect("binds");
+    let receiver = MemoryReceiver::bind(sender.name()).expect("binds");
+    let caller = sender.send(receiver.name()).expect("sends");
+    [caller, receiver.receive().expect("is there")].map(Buffers::new)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,17 +47,19 @@ async fn the_end_comes_after_what_has_arrived_and_wakes_a_writer() {
 }
 
 #[tokio::test]
-async fn only_the_memory_with_the_secret_is_taken() {
-    let mailbox = Mailbox::bind().expect("binds");
-    let _stranger = deliver(mailbox.name()).expect("delivers");
-    let (mut server, secret) = deliver(mailbox.name()).expect("delivers");
-    let message = Message { bytes: 1, credits: 0 };
-    server.send(message).expect("sends");
-    assert_eq!(mailbox.take(secret).expect("is there").receive().expect("is sound"), Some(message));
+async fn a_stranger_can_write_to_neither_socket() {
+    let sender = MemorySender::bind().expect("binds");
+    let receiver = MemoryReceiver::bind(sender.name()).expect("binds");
+    let refusal = |name| {
+        let stranger = MemorySender::bind().expect("binds");
+        stranger.send(name).err().map(|error| error.kind())
+    };
+    assert_eq!(refusal(sender.name()), Some(io::ErrorKind::BrokenPipe));
+    assert_eq!(refusal(receiver.name()), Some(io::ErrorKind::PermissionDenied));
 
-    let mailbox = Mailbox::bind().expect("binds");
-    let _stranger = deliver(mailbox.name()).expect("delivers");
-    assert!(mailbox.take(secret).is_err());
+    drop(sender);
+    assert_eq!(refusal(receiver.name()), Some(io::ErrorKind::PermissionDenied));
+    assert!(receiver.receive().is_err(), "nothing has arrived");
 }
 
 #[test]

@@ -24,8 +24,8 @@ const TRANSIT_MAX: Duration = Duration::from_millis(200);
 /// of a host that has vanished would stay for ever.
 const IDLE_TIME: Duration = Duration::from_mins(1);
 
-const SILENT: &str = "RoCE packets do not arrive although TCP works, check the switches and \
-                      firewalls for UDP port 4791, and the MTU";
+const SILENT: &str = "RoCE packets do not arrive although TCP works, check the device, the \
+                      MTU, and switches and firewalls for UDP port 4791";
 
 pub(super) struct Control {
     sender: FrameSender,

@@ -3,21 +3,21 @@
 use crate::error::WireError;
 use crate::greeting::REASON_BYTES_MAX;
 use bytes::{Buf, Bytes};
-use spline_carrier::shared_memory::Token;
+use spline_carrier::shared_memory::SocketName;
 use spline_carrier::{MessageCounts, rdma};
 
 /// What is said on a control connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Message {
-    /// The caller's offer, with the name of its mailbox; the answer, with the secret.
-    SharedMemory(Token),
+    /// The offer and the answer, each with the name of its socket.
+    SharedMemory(SocketName),
     /// The offer and the answer, each with the address of its endpoint.
     Rdma(rdma::Address),
     /// The server may accept a later offer.
     NotYet,
     /// The server refuses the offer, or its side of the carrier has failed.
     Failed(String),
-    /// The caller's side can receive.
+    /// The caller's side can receive. It has sent the shared memory.
     Ready,
     /// The caller asks for the server's counts,
     Count,
@@ -28,7 +28,7 @@ pub(super) enum Message {
 impl Message {
     pub(super) fn encode(&self) -> Bytes {
         match self {
-            Self::SharedMemory(token) => [&[1], &token[..]].concat(),
+            Self::SharedMemory(name) => [&[1], &name[..]].concat(),
             Self::Rdma(address) => [&[2], &address[..]].concat(),
             Self::NotYet => vec![3],
             Self::Failed(reason) => [&[4], reason.as_bytes()].concat(),

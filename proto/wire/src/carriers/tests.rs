@@ -31,8 +31,8 @@ fn a_connection_has_at_most_one_other_carrier() {
 #[tokio::test]
 async fn other_users_other_hosts_and_tenants_get_no_carrier() {
     choice::allow(Allowed { shared_memory: true, rdma: true });
-    let mailbox = Mailbox::bind().expect("binds");
-    let (memory, rdma) = (Message::SharedMemory(mailbox.name()), Message::Rdma([1; _]));
+    let sender = MemorySender::bind().expect("binds");
+    let (memory, rdma) = (Message::SharedMemory(sender.name()), Message::Rdma([1; _]));
     let tenant = Tenant { id: TenantId::new(2), name: "t".parse().expect("a name") };
     let own_user = nix::unistd::geteuid().as_raw();
 
