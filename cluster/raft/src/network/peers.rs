@@ -231,10 +231,12 @@ impl Peer {
         let Some((connection, peer)) = made.zip(peer.upgrade()) else { return };
 
         let mut connection_state = peer.connection_state.lock();
-        let is_old = |link: &mut Arc<Link>| Arc::as_ptr(link) == old.as_ptr();
+        // If it has broken meanwhile, `link` is connecting, and would forget the new one.
+        let is_old = |link: &mut Arc<Link>| Arc::as_ptr(link) == old.as_ptr() && is_live();
         if let Some(old) = connection_state.link.take_if(is_old) {
             connection_state.link = Some(peer.start_link(connection));
             drop(connection_state);
+            old.is_replaced.store(true, Ordering::Release);
             old.fail();
         }
     }
@@ -341,6 +343,8 @@ pub(crate) struct Link {
     waiting: Mutex<FnvHashMap<u64, Waiter>>,
     next: AtomicU64,
     broken: AtomicBool,
+    /// It was cut for one over a faster carrier, which is no fault.
+    is_replaced: AtomicBool,
     stop: tokio::sync::Notify,
     started: Instant,
     /// Milliseconds from `started` to the sending of the first request since the peer was last
@@ -367,6 +371,7 @@ impl Link {
             waiting: Mutex::default(),
             next: AtomicU64::new(1),
             broken: AtomicBool::new(false),
+            is_replaced: AtomicBool::new(false),
             stop: tokio::sync::Notify::new(),
             started: Instant::now(),
             unheard_since: AtomicU64::new(0),
@@ -386,7 +391,9 @@ impl Link {
                 // The connection was cut from this side, where the reason is known.
                 () = reading.stop.notified() => {}
             };
-            metrics.links_broken.inc();
+            if !reading.is_replaced.load(Ordering::Acquire) {
+                metrics.links_broken.inc();
+            }
             reading.fail();
         }.boxed());
         link

@@ -12,6 +12,8 @@ pub(super) struct RoundTrip {
     last: Option<(Duration, Instant)>,
     /// The kernel tells none, as over RDMA. The fastest recent answer stands in for it.
     is_unmeasured: bool,
+    /// The fastest answer of the period before `last`, so that one slow answer does not count.
+    earlier: Option<Duration>,
 }
 
 impl RoundTrip {
@@ -28,13 +30,17 @@ impl RoundTrip {
             Some((time, at)) if !self.is_unmeasured || now < at + VALID_FOR => {
                 Some((time.min(took), at))
             }
-            _ => self.is_unmeasured.then_some((took, now)),
+            expired => {
+                self.earlier = expired.filter(|(_, at)| now < *at + 2 * VALID_FOR).map(|it| it.0);
+                self.is_unmeasured.then_some((took, now))
+            }
         };
     }
 
     /// 0 if it is not known.
     pub(super) fn get(&self, now: Instant) -> Duration {
-        self.last.filter(|(_, at)| now < *at + VALID_FOR).map_or(Duration::ZERO, |(time, _)| time)
+        let valid = self.last.filter(|(_, at)| now < *at + VALID_FOR);
+        valid.map_or(Duration::ZERO, |(time, _)| self.earlier.map_or(time, |it| it.min(time)))
     }
 }
 
@@ -64,6 +70,9 @@ mod tests {
         assert_eq!(round_trip.get(now), MS);
 
         round_trip.note_answer(300 * MS, now + VALID_FOR);
-        assert_eq!(round_trip.get(now + VALID_FOR), 300 * MS);
+        assert_eq!(round_trip.get(now + VALID_FOR), MS, "one slow answer says nothing");
+
+        round_trip.note_answer(300 * MS, now + 2 * VALID_FOR);
+        assert_eq!(round_trip.get(now + 2 * VALID_FOR), 300 * MS);
     }
 }
