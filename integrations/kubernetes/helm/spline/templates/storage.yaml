@@ -87,7 +87,7 @@ spec:
             - --metrics-listen=0.0.0.0:9762
             {{- end }}
           securityContext:
-            {{- if .Values.rdma.enabled }}
+            {{- if (.Values.rdma).enabled }}
             privileged: true
             {{- else }}
             allowPrivilegeEscalation: false
