@@ -96,8 +96,8 @@ async fn servers(client: &MdsClient) -> anyhow::Result<Cluster> {
     );
     let disks = chunkservers
         .iter()
-        .cloned()
-        .filter(|it| it.state != ServerState::Gone && !it.address.is_empty());
+        .filter(|it| it.state != ServerState::Gone && !it.address.is_empty())
+        .cloned();
     all.extend(disks.map(|it| server(format!("chunkserver {}", it.id), it.address, it.version)));
     // A cluster of an early level has no workers or file servers, and refuses the calls.
     let workers = client.tasks(false).await.map(|tasks| tasks.workers).unwrap_or_default();
