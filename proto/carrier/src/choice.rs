@@ -50,9 +50,10 @@ static FAILURES: LazyLock<Mutex<Failures>> = LazyLock::new(Mutex::default);
 /// Takes the metadata server's word. Turning a carrier off and on forgets its failures, so an
 /// operator need not wait after a repair.
 pub fn allow(allowed: Allowed) {
-    if ALLOWED.send_if_modified(|known| std::mem::replace(known, allowed) != allowed) {
+    ALLOWED.send_if_modified(|known| {
         FAILURES.lock().keep(|path| allowed.has(path.carrier));
-    }
+        std::mem::replace(known, allowed) != allowed
+    });
 }
 
 /// Whether the cluster allows a carrier.
@@ -68,11 +69,18 @@ pub async fn forbidden(carrier: Carrier) {
 
 /// Waits until a path may be tried.
 pub async fn usable(path: Path) {
+    let mut setting = ALLOWED.subscribe();
     loop {
-        let _ = ALLOWED.subscribe().wait_for(|allowed| allowed.has(path.carrier)).await;
+        let _ = setting.wait_for(|allowed| allowed.has(path.carrier)).await;
         let Some(pause) = FAILURES.lock().pause_left(path, Instant::now()) else { return };
-        let _ = tokio::time::timeout(pause, forbidden(path.carrier)).await;
+        // Any change: it may have been turned off and on before this task runs.
+        let _ = tokio::time::timeout(pause, setting.changed()).await;
     }
+}
+
+/// Waits until the cluster allows other carriers than now.
+pub async fn changed() {
+    let _ = ALLOWED.subscribe().changed().await;
 }
 
 /// Gives a path up for a while. `reason` names the remedy, if there is one.
@@ -94,4 +102,25 @@ pub fn note_success(path: Path) {
 /// The paths that are given up now, each with the reason.
 pub fn failures() -> Vec<(Path, String)> {
     FAILURES.lock().current(Instant::now())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[tokio::test]
+    async fn off_and_on_ends_the_pause_of_a_task_that_has_not_seen_it_off() {
+        let address = [10, 0, 0, 1].into();
+        let path = Path { carrier: Carrier::Rdma, here: address, there: address };
+        let on = Allowed { shared_memory: false, rdma: true };
+        allow(on);
+        note_failure(path, "broken");
+        let mut waiting = std::pin::pin!(usable(path));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+
+        allow(Allowed::default());
+        allow(on);
+        assert_eq!(waiting.now_or_never(), Some(()));
+    }
 }

@@ -30,7 +30,7 @@ use spline_types::Level;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Longest wait for the control connection, and for the probe.
 const STEP_LIMIT: Duration = Duration::from_secs(2);
@@ -102,12 +102,18 @@ impl Replacement {
                     return Some(connection);
                 }
                 Err(CarrierError::Failed(reason)) => choice::note_failure(self.path, &reason),
+                // The first connection has lived all the time, so the status must say why it stays.
+                Err(CarrierError::Wire(error)) if pause == RETRY_MAX => {
+                    choice::note_failure(self.path, &format!("each attempt fails: {error}"));
+                }
                 Err(error) => {
                     tracing::debug!(peer = %self.server.addr, %error, "TCP stays for now")
                 }
             }
-            sleep(pause).await;
-            pause = RETRY_MAX.min(2 * pause);
+            pause = match timeout(pause, choice::changed()).await {
+                Ok(()) => RETRY_MIN,
+                Err(_) => RETRY_MAX.min(2 * pause),
+            };
         }
     }
 
