@@ -269,7 +269,7 @@ impl Peer {
     /// is only busy.
     pub(crate) fn note_silence(&self, link: &Link) {
         let silence = link.silent_for();
-        if !silence.is_zero() {
+        if !silence.is_zero() && !link.is_replaced.load(Ordering::Acquire) {
             self.reachability.missed(silence, "it does not answer");
         }
     }

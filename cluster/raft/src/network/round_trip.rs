@@ -12,8 +12,9 @@ pub(super) struct RoundTrip {
     last: Option<(Duration, Instant)>,
     /// The kernel tells none, as over RDMA. The fastest recent answer stands in for it.
     is_unmeasured: bool,
-    /// The fastest answer of the period before `last`, so that one slow answer does not count.
-    earlier: Option<Duration>,
+    /// The fastest answer of the period before `last`, or 0 if there was none. So one slow answer
+    /// does not count.
+    earlier: Duration,
 }
 
 impl RoundTrip {
@@ -31,7 +32,8 @@ impl RoundTrip {
                 Some((time.min(took), at))
             }
             expired => {
-                self.earlier = expired.filter(|(_, at)| now < *at + 2 * VALID_FOR).map(|it| it.0);
+                let recent = expired.filter(|(_, at)| now < *at + 2 * VALID_FOR);
+                self.earlier = recent.map_or(Duration::ZERO, |(time, _)| time);
                 self.is_unmeasured.then_some((took, now))
             }
         };
@@ -40,7 +42,8 @@ impl RoundTrip {
     /// 0 if it is not known.
     pub(super) fn get(&self, now: Instant) -> Duration {
         let valid = self.last.filter(|(_, at)| now < *at + VALID_FOR);
-        valid.map_or(Duration::ZERO, |(time, _)| self.earlier.map_or(time, |it| it.min(time)))
+        let time = valid.map_or(Duration::ZERO, |(time, _)| time);
+        if self.is_unmeasured { time.min(self.earlier) } else { time }
     }
 }
 
@@ -66,8 +69,9 @@ mod tests {
     fn without_the_kernel_the_fastest_recent_answer_counts() {
         let (mut round_trip, now) = (RoundTrip::default(), Instant::now());
         round_trip.sample(None, now);
-        [MS, 300 * MS].into_iter().for_each(|took| round_trip.note_answer(took, now));
-        assert_eq!(round_trip.get(now), MS);
+        round_trip.note_answer(300 * MS, now);
+        assert_eq!(round_trip.get(now), Duration::ZERO, "a new link has no time yet");
+        round_trip.note_answer(MS, now);
 
         round_trip.note_answer(300 * MS, now + VALID_FOR);
         assert_eq!(round_trip.get(now + VALID_FOR), MS, "one slow answer says nothing");
