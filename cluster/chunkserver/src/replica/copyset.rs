@@ -355,7 +355,8 @@ impl Copyset {
         self.ensure_valid_view(&command)?;
         let mut admitted = self.admit(&command, payload.len(), terms.priority);
         if matches!(admitted, Err(space::LATER)) {
-            admitted = Box::pin(self.admit_soon(&command, payload.len(), terms.priority)).await;
+            let bytes = payload.len();
+            admitted = Box::pin(self.admit_soon(&command, bytes, bytes, terms.priority)).await;
         }
         let Admission::Whole(_room) = admitted? else {
             Box::pin(self.change_in_pieces(command, payload, terms)).await?;

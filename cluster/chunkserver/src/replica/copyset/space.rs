@@ -252,6 +252,7 @@ impl Copyset {
     ) -> Result<(), Fault> {
         let (store, now) = (&self.shared.store, self.moment_of(&command));
         let priority = priority_of(command.op, payload.len(), terms.priority);
+        let held_bytes = payload.len();
         let mut all = Vec::from_iter(pieces(command.range, payload));
         // Those that need space come first, so that a change which is sent again gets further.
         all.sort_by_cached_key(|piece| {
@@ -263,7 +264,7 @@ impl Copyset {
             let piece = ChunkCommand { range, ..command };
             let result = async {
                 let _held = if written == 0 {
-                    self.admit_soon(&piece, payload.len(), priority).await?
+                    self.admit_soon(&piece, payload.len(), held_bytes, priority).await?
                 } else {
                     let is_overwrite = store.missing(&piece, now).overwritten > 0;
                     let wait = if is_overwrite { PIECE_WAIT } else { Duration::ZERO };
@@ -304,14 +305,16 @@ impl Copyset {
     }
 
     /// Admits a change that has found no space. A client asks less often the longer it has waited,
-    /// so a busy volume would otherwise take each slot that becomes free.
+    /// so a busy volume would otherwise take each slot that becomes free. Its request keeps
+    /// `held_bytes` meanwhile: for a piece, those of all pieces.
     pub(super) async fn admit_soon(
         &self,
         command: &ChunkCommand,
         payload: usize,
+        held_bytes: usize,
         priority: SpacePriority,
     ) -> Result<Admission, Fault> {
-        let waiter = self.server.space_waiters.enter(command.chunk.volume, payload as u32);
+        let waiter = self.server.space_waiters.enter(command.chunk.volume, held_bytes as u32);
         let wait = if waiter.is_some() { CHANGE_WAIT } else { Duration::ZERO };
         self.admit_within(wait, command, payload, priority).await
     }
