@@ -287,7 +287,7 @@ mod tests {
     fn a_printed_config_names_every_key() {
         let printed = serde_json::to_value(Config::default()).expect("serialises");
         assert_eq!(printed["metrics_listen"], "", "no address, in the written form");
-        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(24));
+        assert_eq!(printed.as_object().map(serde_json::Map::len), Some(26));
         assert!(
             !printed.to_string().contains("null"),
             "TOML has no null and leaves such a key out: {printed}"

@@ -76,6 +76,10 @@ impl MdsServers {
         if !shape.lease.is_empty() {
             settings += &format!("lease = {:?}\n", shape.lease);
         }
+        // It would pass by the proxies.
+        if shape.proxied {
+            settings += "shared_memory = \"off\"\n";
+        }
         settings += shape.mds_config;
         Self { all: Vec::new(), settings, partition: shape.partitioned.then(Arc::default) }
     }
