@@ -93,10 +93,16 @@ pub(super) fn warn_of_no_room(condition: &mut Condition, scene: &Scene, survey: 
         let waits = |health: &Health| {
             health.troubles.iter().any(|it| it.1 == Trouble::NoRoom && replaced.contains(&it.0))
         };
+        // The old data may be the second copy, so nothing replaces it without a quorum.
+        let outlook = if survey.count(|health| waits(health) && health.waits) > 0 {
+            "and guests wait, because too few other members are up: bring those back, or delete \
+             volumes of other copysets on these disks"
+        } else {
+            "so these replicas are replaced one at a time, while their other members are a \
+             quorum: keep the other chunkservers running"
+        };
         let text = format!(
-            "{} no room to catch up beside the old data in {} copysets, so these replicas are \
-             replaced one at a time, while their other members are a quorum: keep the other \
-             chunkservers running",
+            "{} no room to catch up beside the old data in {} copysets, {outlook}",
             have(&replaced),
             survey.count(waits)
         );

@@ -7,11 +7,14 @@ use crate::plan::{chance, draw};
 use crate::{coverage, trace};
 use anyhow::ensure;
 use spline_chunkserver::store::slab::SLOT_BYTES;
+use std::time::Duration;
 
 /// More than fits on a disk with a replica of all.
 const PERCENT_OF_VOLUME: u64 = 110;
 /// More than a full pool lends before it codes again.
 const OVERWRITES: usize = 40;
+/// Until the status shows a follower that the last writes have left behind.
+const REPORT_TIME: Duration = Duration::from_secs(2);
 
 /// Overwrites of a full pool may wait, but none is refused.
 pub(super) async fn fill(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
@@ -67,6 +70,8 @@ async fn see_coded(space: &Space, filler: &Filler) {
 }
 
 async fn replace_disk(space: &Space, servers: &Servers) {
+    // A follower that lags now would be a second loss, and may have no room to catch up.
+    tokio::time::sleep(REPORT_TIME).await;
     let outage = space.within_limit("stripes_heal", "stop a disk", servers.stop_victim()).await;
     servers.replace(outage).await;
     space.within_limit("stripes_heal", "rebuild", servers.wait_until_healthy()).await;

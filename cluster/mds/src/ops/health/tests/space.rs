@@ -85,6 +85,21 @@ fn a_member_without_room_stops_no_guest_and_gets_no_promise_unless_its_data_fits
 }
 
 #[test]
+fn no_replacement_is_promised_without_a_quorum_of_other_members() {
+    let mut lab = lab();
+    let start = lab.start;
+    hear_stale(&mut lab, disk(3, 100), start);
+
+    let later = start + DOWN_AFTER;
+    let (mut first, mut third) = (leader(60), disk(3, 100));
+    first.replicas[0].awaiting_snapshot = vec![ReplicaId::new(id(3), 0)];
+    third.replicas[0].transfer = TransferSpace { held: 0, awaited: 60 * MIB, never_fits: true };
+    lab.hear(1, first, later);
+    lab.hear(3, third, later);
+    lab.says(later, "in 1 copysets, and guests wait, because too few other members are up");
+}
+
+#[test]
 fn guests_wait_only_for_a_disk_that_has_room_without_its_stale_data() {
     let mut lab = lab();
     let now = lab.start;
