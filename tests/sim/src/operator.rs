@@ -185,6 +185,19 @@ pub(crate) struct Progress {
     pub(crate) waits: RefCell<BTreeSet<String>>,
 }
 
+async fn turn_features_on(calls: &Calls) {
+    let plan = &calls.cluster.plan;
+    if plan.encrypts {
+        add_key(calls).await;
+    }
+    if plan.codes {
+        coding::turn_on(calls).await;
+    }
+    if plan.has_rdma {
+        rdma::turn_on(calls).await;
+    }
+}
+
 /// Sets the cluster up, calls `begin_faults`, works until the cluster is calm, and then checks it.
 pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faults: impl FnOnce()) {
     let calls = Rc::new(Calls::connect(cluster, progress).await);
@@ -192,15 +205,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     let (mut volumes, mut snapshots) = (Volumes::new(&calls), Snapshots::new(&calls));
     let mut trash = Trash::new(&calls);
     servers.wait_until_healthy().await;
-    if calls.cluster.plan.encrypts {
-        add_key(&calls).await;
-    }
-    if calls.cluster.plan.codes {
-        coding::turn_on(&calls).await;
-    }
-    if calls.cluster.plan.has_rdma {
-        rdma::turn_on(&calls).await;
-    }
+    turn_features_on(&calls).await;
     if calls.cluster.plan.has_tier_history {
         return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
     }

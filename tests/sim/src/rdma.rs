@@ -24,7 +24,7 @@ use tokio::time::{Sleep, sleep};
 /// Longest wait of a guest while only RDMA fails.
 const PAUSE_MAX: Duration = Duration::from_millis(1500);
 /// A lost packet is sent again after so long.
-const RETRANSMISSION: Duration = Duration::from_millis(67);
+const RETRANSMISSION: Duration = Duration::from_millis(34);
 /// A wrong MTU lets only shorter messages pass.
 const SMALL_BYTES: usize = 1024;
 

@@ -147,10 +147,10 @@ impl Device {
     }
 
     fn work(&mut self, disk: &Disk, disks: Disks, free_space: &FreeSpace) -> anyhow::Result<()> {
-        let (written, read) = match disks {
-            Disks::Coded if rand::random_bool(SCATTER_CHANCE) => (BLOCKS, BLOCKS),
-            Disks::Coded => (HOT_BLOCKS, BLOCKS),
-            Disks::Large | Disks::Small => (BUSY_BLOCKS, BUSY_BLOCKS),
+        let (written, read) = match disks.are_coded() {
+            true if rand::random_bool(SCATTER_CHANCE) => (BLOCKS, BLOCKS),
+            true => (HOT_BLOCKS, BLOCKS),
+            false => (BUSY_BLOCKS, BUSY_BLOCKS),
         };
         let mut content = disk.lock();
         self.write(rand::random_range(0..written), &mut content, free_space)?;
@@ -217,7 +217,7 @@ impl Guest {
         let thread = std::thread::spawn(move || {
             let mut device = Device::open(&at)?;
             device.check_all(&own.lock())?;
-            if disks == Disks::Coded {
+            if disks.are_coded() {
                 device.fill_if_empty(&mut own.lock(), &free_space)?;
             }
             while !stopped.load(SeqCst) {

@@ -65,4 +65,9 @@ mod soak {
     fn no_sequence_of_commands_on_full_disks_hangs_or_loses_data() -> anyhow::Result<()> {
         run(Disks::Small, soak_time(Duration::from_mins(2))?)
     }
+
+    #[test]
+    fn no_sequence_of_commands_on_full_coded_disks_hangs_or_loses_data() -> anyhow::Result<()> {
+        run(Disks::CodedAndSmall, soak_time(Duration::from_mins(3))?)
+    }
 }

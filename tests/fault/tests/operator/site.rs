@@ -15,6 +15,8 @@ use std::process::Command;
 pub(crate) const ROOMY: &str = "--size 1T --volumes 1000 --pool any";
 /// Longest time for a command.
 const LIMIT: &str = "120s";
+/// How long a guest's queue stays with the gateway, and then with nebd.
+const LOAN_MS: &str = "200";
 /// The exit statuses of a command that was used wrongly, has panicked or was ended.
 const FAULTS: [i32; 3] = [2, 101, 124];
 
@@ -35,6 +37,18 @@ pub(crate) enum Disks {
     Small,
     /// Six of them, whose pool codes what has not changed for a second.
     Coded,
+    /// Those six are small.
+    CodedAndSmall,
+}
+
+impl Disks {
+    pub(crate) fn are_small(self) -> bool {
+        matches!(self, Self::Small | Self::CodedAndSmall)
+    }
+
+    pub(crate) fn are_coded(self) -> bool {
+        matches!(self, Self::Coded | Self::CodedAndSmall)
+    }
 }
 
 /// What a command has said if it has succeeded, or why it was refused.
@@ -45,6 +59,7 @@ impl Site {
         let cluster = match disks {
             Disks::Large => Cluster::for_moves()?,
             Disks::Coded => Cluster::for_moves_with_coding()?,
+            Disks::CodedAndSmall => Cluster::for_moves_with_coding_on_small_disks()?,
             Disks::Small => Cluster::for_moves_on_small_disks()?,
         };
         let cluster = cluster.with_certificate()?;
@@ -102,6 +117,8 @@ impl Site {
             .arg("--json");
         command.env("SPLINE_MDS", self.cluster.mds_address().to_string());
         command.env("SPLINE_KEY_DIR", self.cluster.key_dir());
+        // For the nebds that it starts. Guests are too slow to have their queues lent otherwise.
+        command.env("SPLINE_TEST_LOAN_MS", LOAN_MS);
         command
             .env("SPLINE_GATEWAY", &host.socket)
             .env("SPLINE_GATEWAY_ADMIN", host.admin.to_string());

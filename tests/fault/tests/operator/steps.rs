@@ -1,6 +1,7 @@
 //! What the operator does.
 
 mod coding;
+mod processes;
 mod space;
 mod tenant;
 
@@ -15,7 +16,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
 use space::Space;
 use spline_fault::nvme_load::HOST;
-use spline_fault::operator::{list, restore_metadata, stop};
+use spline_fault::operator::{list, restore_metadata};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nvme::Path;
 use spline_harness::wait_until;
@@ -58,7 +59,7 @@ const STEPS: [(u32, Step); 28] = [
     (3, Operator::use_standby),
     (1, Operator::change_sites),
     (1, Operator::remove_mirror),
-    (5, Operator::kill),
+    (6, Operator::disturb_process),
     (2, Operator::restore_old_metadata),
 ];
 
@@ -611,35 +612,6 @@ impl Operator {
             self.guests.iter_mut().try_for_each(Guest::ensure_writes)?;
         }
         self.site.copy_key(&key, late)
-    }
-
-    fn kill(&mut self) -> anyhow::Result<()> {
-        let host = self.host();
-        let what = self.pick(&[
-            "gateway",
-            "stop",
-            "upgrade",
-            "metadata",
-            "chunkserver",
-            "portal",
-            "file server",
-        ]);
-        self.story.push(format!("host {host}: kill {what}"));
-
-        let Site { hosts, portal, file_servers, cluster, .. } = &mut self.site;
-        match what {
-            "gateway" => hosts[host].restart(),
-            "stop" => stop(&mut hosts[host].gateway).and_then(|()| hosts[host].restart()),
-            "upgrade" => hosts[host].upgrade(),
-            "file server" => file_servers[host].restart(),
-            "metadata" => cluster.mds.restart(),
-            "chunkserver" => {
-                self.earlier_coded_reads +=
-                    cluster.metric(host, coding::READS).unwrap_or(0.0) as u64;
-                cluster.chunkservers[host].restart()
-            }
-            _ => portal.kill_with_nebds().and_then(|()| portal.start()),
-        }
     }
 
     fn add_mirror(&mut self) -> anyhow::Result<()> {

@@ -50,15 +50,30 @@ impl Cluster {
     /// # Errors
     /// Names what did not start.
     pub fn for_moves_with_coding() -> anyhow::Result<Self> {
+        Self::with_coded_pool("class = \"ssd\"\n", "")
+    }
+
+    /// The same with disks of 256 MiB.
+    ///
+    /// # Errors
+    /// Names what did not start.
+    pub fn for_moves_with_coding_on_small_disks() -> anyhow::Result<Self> {
+        Self::with_coded_pool("class = \"ssd\"\ncapacity = \"256M\"\n", "capacity = \"256M\"\n")
+    }
+
+    fn with_coded_pool(
+        chunkserver_config: &'static str,
+        cold_config: &str,
+    ) -> anyhow::Result<Self> {
         let shape = Shape {
             copysets: Some(2),
             chunkservers: Some(6),
             lease: "3s",
             mds_config: "initial_chunkservers = 6\ntrash_time = \"1d\"\n",
-            chunkserver_config: "class = \"ssd\"\n",
+            chunkserver_config,
             ..Shape::default()
         };
-        let cluster = Self::start_as(&shape)?.with_cold_pool()?.with_files("")?;
+        let cluster = Self::start_as(&shape)?.with_cold_pool_of(cold_config)?.with_files("")?;
         cluster.run("pool set default --code 4+2 --code-after 1s").map(|_| cluster)
     }
 

@@ -153,9 +153,7 @@ impl Site {
         let calls = Rc::new(Calls::connect(Rc::clone(cluster), Rc::clone(progress)).await);
         let servers = Servers::new(&calls);
         servers.wait_until_healthy().await;
-        if cluster.plan.encrypts {
-            super::add_key(&calls).await;
-        }
+        super::turn_features_on(&calls).await;
         Self { access: Access::new(&calls), calls, servers }
     }
 

@@ -29,6 +29,16 @@ impl Plan {
         Self { codes: true, chunkservers, level: Level::newest().get(), ..plan }
     }
 
+    /// Coding below a mirror, tenants or a tier.
+    pub(super) fn with_coding_and_another_subject(self) -> Self {
+        let plan = match draw(0..3) {
+            0 => Self { replicas: 3, copysets: 1, ..self.with_sites() },
+            1 => self.with_tenants().with_pauses(),
+            _ => self.with_file_system().with_tier(),
+        };
+        Self { codes: true, chunkservers: 6, level: Level::newest().get(), ..plan }
+    }
+
     /// Guests pause, so that their data gets cold.
     fn with_pauses(self) -> Self {
         let duration = self.duration.max(Duration::from_secs(draw(8..=16)));

@@ -6,13 +6,14 @@ use crate::operator::Step;
 use spline_types::Level;
 use std::time::Duration;
 
-/// One of so many seeds has the other faults too, and one of those has erasure coding.
+/// One of so many seeds has the other faults too. Half of those have erasure coding.
 const MIXED_SEEDS: u64 = 4;
 
 impl Plan {
     pub(super) fn with_rdma(self, seed: u64) -> Self {
         let mut plan = match (seed % MIXED_SEEDS, seed / MIXED_SEEDS % MIXED_SEEDS) {
             (0, 0) => self.with_coding(seed),
+            (0, 1) => self.with_coding_and_another_subject(),
             (0, _) => self,
             _ => self.without_faults(),
         };

@@ -2,7 +2,6 @@
 
 use super::Operator;
 use crate::guest::CHECKED;
-use crate::site::Disks;
 use anyhow::ensure;
 use rand::RngExt;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,7 +16,7 @@ const CODED_PERMILLE_MIN: u64 = 5;
 impl Operator {
     /// Called before each step.
     pub(super) fn resume_coding(&mut self) -> anyhow::Result<()> {
-        let resumes = self.space.disks == Disks::Coded && self.random.random_bool(RESUME_CHANCE);
+        let resumes = self.space.disks.are_coded() && self.random.random_bool(RESUME_CHANCE);
         if resumes { self.attempt(TURN_ON) } else { Ok(()) }
     }
 
@@ -28,7 +27,7 @@ impl Operator {
     pub(super) fn ensure_coded_reads(&self) -> anyhow::Result<()> {
         let is_enough = || self.coded_reads() * 1000 > CHECKED.load(SeqCst) * CODED_PERMILLE_MIN;
         ensure!(
-            self.space.disks != Disks::Coded || is_enough(),
+            !self.space.disks.are_coded() || is_enough(),
             "hardly any coded data was read, so the run proves little: {}",
             self.summary()
         );

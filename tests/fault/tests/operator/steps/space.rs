@@ -64,7 +64,7 @@ impl fmt::Display for Space {
 impl Operator {
     /// Called before each step.
     pub(super) fn change_fill(&mut self) -> anyhow::Result<()> {
-        if self.space.disks != Disks::Small {
+        if !self.space.disks.are_small() {
             return Ok(());
         }
         if !self.space.ballast.is_empty() {
@@ -90,6 +90,10 @@ impl Operator {
         self.space.free_space.runs_short();
         self.site.look(&format!("volume create {name} {BALLAST_MIB}M --pool {pool}"))?;
         self.space.ballast.push(name.clone());
+        if self.space.disks.are_coded() {
+            // Coding it would make room again.
+            self.site.look(&format!("volume set {name} code=off"))?;
+        }
 
         let cluster = &self.site.cluster;
         let export = cluster.export(&name, false)?;
@@ -147,7 +151,7 @@ impl Operator {
 
     /// Fills all disks once more. Deleting must then make the cluster healthy and writable.
     pub(super) fn check_way_out(&mut self) -> anyhow::Result<()> {
-        if self.space.disks != Disks::Small {
+        if !self.space.disks.are_small() {
             return Ok(());
         }
         ensure!(self.space.steps_with_ballast > 0, "no step has met a full disk, run for longer");
