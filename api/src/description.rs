@@ -98,12 +98,11 @@ fn complete(path: &str, operation: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use crate::routes;
     use serde_json::Value;
 
     #[test]
     fn each_placeholder_of_a_path_is_described() {
-        let all = super::of(routes::open().get_openapi(), routes::guarded().get_openapi());
+        let all = crate::description_of_all_routes();
         let all: Value = serde_json::from_str(&all).expect("is JSON");
         for (path, methods) in all["paths"].as_object().expect("paths") {
             for operation in methods.as_object().expect("methods").values() {
@@ -117,7 +116,7 @@ mod tests {
     #[test]
     fn the_committed_description_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
-        let current = super::of(routes::open().get_openapi(), routes::guarded().get_openapi());
+        let current = crate::description_of_all_routes();
         if std::env::var_os("SPLINE_PIN").is_some() {
             std::fs::write(path, &current).expect("writes");
         }

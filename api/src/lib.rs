@@ -85,11 +85,16 @@ impl Api {
     }
 }
 
+fn description_of_all_routes() -> String {
+    let with_token =
+        routes::guarded().into_openapi().merge_from(routes::leaderless().into_openapi());
+    description::of(routes::open().get_openapi(), &with_token)
+}
+
 fn router(config: &Config, metrics: &metrics::Metrics) -> Router {
     let identities = Arc::new(identity::Identities::new(MdsClient::new(config.mds.clone())));
     let (open, guarded, leaderless) = (routes::open(), routes::guarded(), routes::leaderless());
-    let with_token = guarded.get_openapi().clone().merge_from(leaderless.get_openapi().clone());
-    let description = description::of(open.get_openapi(), &with_token);
+    let description = description_of_all_routes();
     let parsed: Arc<serde_json::Value> =
         Arc::new(serde_json::from_str(&description).expect("the description is JSON"));
     let refuse_unread = || from_fn_with_state(Arc::clone(&parsed), unread_parts::refuse);
