@@ -16,6 +16,16 @@ pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 const FABRICS: u8 = 0x7f;
 const CONNECT: u8 = 1;
+const FLUSH: u8 = 0;
+const WRITE: u8 = 1;
+const READ: u8 = 2;
+const WRITE_ZEROES: u8 = 8;
+const MANAGE_DATASET: u8 = 9;
+/// Bits of dword 12 of a write.
+const FORCE_UNIT_ACCESS: u32 = 1 << 30;
+const DEALLOCATE_ZEROES: u32 = 1 << 25;
+/// A bit of dword 11 of Dataset Management.
+const DEALLOCATE_RANGES: u32 = 1 << 2;
 /// Types of the descriptor that says where a command's data is.
 const IN_CAPSULE: u8 = 0x01;
 const BY_TRANSPORT: u8 = 0x5a;
@@ -137,6 +147,69 @@ impl Command {
             (BY_TRANSPORT, false) => Ok(Transfer::ToHost),
             _ => Err(Status::SGL_TYPE_INVALID),
         }
+    }
+}
+
+/// Logical blocks, not checked against the namespace yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Blocks {
+    pub(super) first: u64,
+    pub(super) count: u64,
+}
+
+impl Blocks {
+    /// Bytes of an entry in the list of Dataset Management.
+    pub(super) const ENTRY_BYTES: usize = 16;
+
+    pub(super) fn of_entry(entry: &[u8]) -> Self {
+        Self { first: number::<8>(entry, 8), count: number::<4>(entry, 4) }
+    }
+}
+
+/// A command of an IO queue. With `fua`, a change must be durable before its completion.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum IoCommand {
+    Flush,
+    Read {
+        blocks: Blocks,
+    },
+    Write {
+        blocks: Blocks,
+        fua: bool,
+    },
+    WriteZeroes {
+        blocks: Blocks,
+        fua: bool,
+        deallocates: bool,
+    },
+    /// Its data is a list of so many entries. Unless it `deallocates` them, they are only hints.
+    ManageDataset {
+        entries: usize,
+        deallocates: bool,
+    },
+}
+
+impl IoCommand {
+    pub(super) fn of(command: &Command) -> Result<Self, Status> {
+        // Counts are sent less one.
+        let count = u64::from(command.dword(12) as u16) + 1;
+        let blocks = Blocks { first: command.qword(10), count };
+        let has = |dword, bit| command.dword(dword) & bit != 0;
+        let fua = has(12, FORCE_UNIT_ACCESS);
+
+        Ok(match command.opcode() {
+            FLUSH => Self::Flush,
+            READ => Self::Read { blocks },
+            WRITE => Self::Write { blocks, fua },
+            WRITE_ZEROES => {
+                Self::WriteZeroes { blocks, fua, deallocates: has(12, DEALLOCATE_ZEROES) }
+            }
+            MANAGE_DATASET => Self::ManageDataset {
+                entries: usize::from(command.dword(10) as u8) + 1,
+                deallocates: has(11, DEALLOCATE_RANGES),
+            },
+            _ => return Err(Status::INVALID_OPCODE),
+        })
     }
 }
 

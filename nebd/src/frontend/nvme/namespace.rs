@@ -4,7 +4,7 @@
 //! `no_late_duplicate`: a host repeats the commands of a connection that has ended. So nothing
 //! begins while the gateway still has a change of such a connection.
 
-use super::command::{NAMESPACE, Status, number};
+use super::command::{Blocks, IoCommand, NAMESPACE, Status};
 use super::connection::Task;
 use super::pages::Access;
 use super::queues::Queues;
@@ -25,12 +25,6 @@ use spline_types::{BlockOp, ByteRange, Completion, Fault, OnUnavailable, VolumeN
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-const FLUSH: u8 = 0;
-const WRITE: u8 = 1;
-const READ: u8 = 2;
-const WRITE_ZEROES: u8 = 8;
-const MANAGE_DATASET: u8 = 9;
 
 /// Most bytes of one discard, as for guests.
 const DISCARD_BYTES_MAX: u64 = 1 << 30;
@@ -370,7 +364,7 @@ impl Namespace {
             });
         }
 
-        let (op, rest) = match request_of(&task, subsystem) {
+        let Request { op, ranges: rest, fua } = match request_of(&task, subsystem) {
             Ok(request) => request,
             Err(status) => {
                 queues.complete(queue, task, Err(status));
@@ -383,7 +377,6 @@ impl Namespace {
             return Some(task);
         }
 
-        let fua = op.modifies() && op != BlockOp::Discard && task.command.dword(12) & 1 << 30 != 0;
         let mut running = Running { queue, task, op, rest, is_orphan: false };
         self.report.commands += 1;
         self.stall_at.get_or_insert(now + self.stall_after);
@@ -417,48 +410,59 @@ impl Namespace {
     }
 }
 
-/// Checks an IO command, and returns what the gateway must do with which ranges.
-fn request_of(task: &Task, subsystem: &Subsystem) -> Result<(BlockOp, Vec<ByteRange>), Status> {
-    let command = &task.command;
-    let block = u64::from(subsystem.block_size);
-    let range = |first: u64, count: u64| {
-        let range = first.checked_mul(block).and_then(|at| ByteRange::new(at, count * block));
-        range.filter(|it| it.end() <= subsystem.size_bytes).ok_or(Status::LBA_OUT_OF_RANGE)
-    };
-    let blocks = u64::from(command.dword(12) as u16) + 1;
-    let list_bytes = 16 * (u64::from(command.dword(10) as u8) + 1);
+/// What the gateway must do for an IO command.
+struct Request {
+    op: BlockOp,
+    ranges: Vec<ByteRange>,
+    fua: bool,
+}
 
-    let (op, data_bytes) = match command.opcode() {
-        FLUSH => (BlockOp::Flush, 0),
-        READ => (BlockOp::Read, blocks * block),
-        WRITE => (BlockOp::Write, blocks * block),
-        WRITE_ZEROES => {
-            (BlockOp::WriteZeroes { no_hole: command.dword(12) & 1 << 25 == 0, fast: false }, 0)
-        }
-        // Linux always sends room for the longest list.
-        MANAGE_DATASET => (BlockOp::Discard, list_bytes.max(command.data_bytes() as u64)),
-        _ => return Err(Status::INVALID_OPCODE),
-    };
-    if command.namespace() != NAMESPACE && (op, command.namespace()) != (BlockOp::Flush, u32::MAX) {
+/// Checks an IO command against its namespace.
+fn request_of(task: &Task, subsystem: &Subsystem) -> Result<Request, Status> {
+    let command = &task.command;
+    let parsed = IoCommand::of(command)?;
+    let flushes_all = parsed == IoCommand::Flush && command.namespace() == u32::MAX;
+    if command.namespace() != NAMESPACE && !flushes_all {
         return Err(Status::INVALID_NAMESPACE);
     }
-    if command.data_bytes() as u64 != data_bytes {
+
+    let block = u64::from(subsystem.block_size);
+    let sent = command.data_bytes();
+    let has_its_data = match parsed {
+        IoCommand::Flush | IoCommand::WriteZeroes { .. } => sent == 0,
+        IoCommand::Read { blocks } | IoCommand::Write { blocks, .. } => {
+            sent as u64 == blocks.count * block
+        }
+        // Linux always sends room for the longest list.
+        IoCommand::ManageDataset { entries, .. } => sent >= entries * Blocks::ENTRY_BYTES,
+    };
+    if !has_its_data {
         return Err(Status::SGL_LENGTH_INVALID);
     }
 
-    let ranges = match (op, &task.data) {
-        (BlockOp::Flush, _) => vec![ByteRange::EMPTY],
-        (BlockOp::Discard, Some(data)) if command.dword(11) & 1 << 2 != 0 => {
-            let mut list = vec![0; list_bytes as usize];
-            data.read(0, &mut list);
-            let entries = list.chunks(16).filter(|entry| number::<4>(entry, 4) > 0);
-            entries
-                .map(|it| range(number::<8>(it, 8), number::<4>(it, 4)))
-                .collect::<Result<_, _>>()?
-        }
-        // Without the bit for deallocation, it has only hints.
-        (BlockOp::Discard, _) => Vec::new(),
-        _ => vec![range(command.qword(10), blocks)?],
+    let range = |Blocks { first, count }| {
+        let range = first.checked_mul(block).and_then(|at| ByteRange::new(at, count * block));
+        range.filter(|it| it.end() <= subsystem.size_bytes).ok_or(Status::LBA_OUT_OF_RANGE)
     };
-    Ok((op, ranges))
+    let single = |op, blocks, fua| Ok(Request { op, ranges: vec![range(blocks)?], fua });
+    match parsed {
+        IoCommand::Flush => {
+            Ok(Request { op: BlockOp::Flush, ranges: vec![ByteRange::EMPTY], fua: false })
+        }
+        IoCommand::Read { blocks } => single(BlockOp::Read, blocks, false),
+        IoCommand::Write { blocks, fua } => single(BlockOp::Write, blocks, fua),
+        IoCommand::WriteZeroes { blocks, fua, deallocates } => {
+            single(BlockOp::WriteZeroes { no_hole: !deallocates, fast: false }, blocks, fua)
+        }
+        IoCommand::ManageDataset { entries, deallocates } => {
+            let mut list = Vec::new();
+            if let Some(data) = task.data.as_ref().filter(|_| deallocates) {
+                list.resize(entries * Blocks::ENTRY_BYTES, 0);
+                data.read(0, &mut list);
+            }
+            let listed = list.chunks(Blocks::ENTRY_BYTES).map(Blocks::of_entry);
+            let ranges = listed.filter(|it| it.count > 0).map(range).collect::<Result<_, _>>()?;
+            Ok(Request { op: BlockOp::Discard, ranges, fua: false })
+        }
+    }
 }
