@@ -17,7 +17,7 @@ mod tenants;
 
 use crate::replica::grants::Grants;
 use crate::replica::leader_transfer::TransferAttempts;
-use crate::replica::repair::{self, HashRequest, Hashes, Progress, RepairFailure};
+use crate::replica::repair::{self, HashRequest, Hashes, PeekRequest, Progress, RepairFailure};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::command::{Command, decode_answer, fits};
@@ -206,30 +206,9 @@ impl Copyset {
             ChunkOp::Read | ChunkOp::Status | ChunkOp::Bitmap => {
                 return self.read(command, terms).await;
             }
-            ChunkOp::Peek if !payload.is_empty() => {
-                let asked = HashRequest::decode(&payload).ok_or(Fault::Invalid(Invalid::Flags))?;
-                let hashes = Box::pin(self.hashes(repair::peeked(&command), asked)).await;
-                Ok(Outcome::Data(vec![hashes.map_err(StoreError::fault)?.encode()]))
-            }
-            ChunkOp::Peek
-                if command.range.length() == 0 && command.range.offset() == repair::ASK_DIGEST =>
-            {
-                let looked = Box::pin(self.look(repair::peeked(&command)))
-                    .await
-                    .ok_or(Fault::Unavailable(Unavailable::Overloaded))?;
-                Ok(Outcome::Data(vec![looked.encode()]))
-            }
-            ChunkOp::Peek if command.range.length() == 0 => {
-                Ok(Outcome::Data(vec![Progress::of(&self.shared, &self.group.status()).encode()]))
-            }
-            // The peer that asked checks the data by how far this replica has applied the log.
             ChunkOp::Peek => {
-                let read =
-                    Box::pin(repair::read(&self.shared, repair::peeked(&command), command.range))
-                        .await;
-                read.map_err(StoreError::fault)?
-                    .map(|data| Outcome::Data(vec![data]))
-                    .ok_or(Fault::Invalid(Invalid::Gone))
+                let answer = Box::pin(self.answer_peek(&command, &payload)).await?;
+                Ok(Outcome::Data(vec![answer]))
             }
             ChunkOp::Changes | ChunkOp::Diff => Box::pin(self.changes(command, payload)).await,
             ChunkOp::Write | ChunkOp::WriteZeroes | ChunkOp::Discard | ChunkOp::CopyUp => {
@@ -237,6 +216,25 @@ impl Copyset {
             }
         };
         outcome.map(Served::from)
+    }
+
+    /// Answers another replica. That replica checks data by how far this one has applied the log.
+    async fn answer_peek(&self, command: &ChunkCommand, payload: &[u8]) -> Result<Bytes, Fault> {
+        let chunk = repair::peeked(command);
+        match PeekRequest::of(command.range, payload).ok_or(Fault::Invalid(Invalid::Flags))? {
+            PeekRequest::Progress => Ok(Progress::of(&self.shared, &self.group.status()).encode()),
+            PeekRequest::Digest => {
+                let digest = self.digest(chunk).await;
+                Ok(digest.ok_or(Fault::Unavailable(Unavailable::Overloaded))?.encode())
+            }
+            PeekRequest::Hashes(asked) => {
+                Ok(self.hashes(chunk, asked).await.map_err(StoreError::fault)?.encode())
+            }
+            PeekRequest::Data(range) => {
+                let read = repair::read(&self.shared, chunk, range).await;
+                read.map_err(StoreError::fault)?.ok_or(Fault::Invalid(Invalid::Gone))
+            }
+        }
     }
 
     /// Checks a request with so many bytes of payload, and counts it among those under way.
@@ -257,7 +255,7 @@ impl Copyset {
     }
 
     /// As [`repair::Peek::here`].
-    pub async fn look(&self, chunk: MapId) -> Option<repair::Peek> {
+    pub async fn digest(&self, chunk: MapId) -> Option<repair::Peek> {
         repair::Peek::here(&self.shared, &self.group, chunk).await
     }
 

@@ -93,7 +93,31 @@ pub struct Peek {
 
 /// The offset in a peek without length that asks for [`Peek`] instead of only [`Progress`]. Older
 /// builds ignore it.
-pub const ASK_DIGEST: u32 = 1;
+const ASK_DIGEST: u32 = 1;
+
+/// What a peer asks by [`ChunkOp::Peek`].
+pub(crate) enum PeekRequest {
+    /// Answered by a [`Progress`].
+    Progress,
+    /// Answered by a [`Peek`].
+    Digest,
+    Hashes(HashRequest),
+    Data(ChunkRange),
+}
+
+impl PeekRequest {
+    /// `None` if the payload is malformed.
+    pub(crate) fn of(range: ChunkRange, payload: &[u8]) -> Option<Self> {
+        if !payload.is_empty() {
+            return HashRequest::decode(payload).map(Self::Hashes);
+        }
+        Some(match (range.length(), range.offset()) {
+            (0, ASK_DIGEST) => Self::Digest,
+            (0, _) => Self::Progress,
+            _ => Self::Data(range),
+        })
+    }
+}
 
 impl Peek {
     /// Looks at a chunk of this replica. `None` if its content is not known.

@@ -28,7 +28,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Whether a peer has other checksums at the same log position. Waits until both can tell.
 pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: NodeId) -> bool {
     loop {
-        let before = until_known(|| copyset.look(chunk)).await;
+        let before = until_known(|| copyset.digest(chunk)).await;
         let theirs = loop {
             let theirs = until_known(|| copyset.peek(peer, chunk)).await;
             if theirs.digest == before.digest {
@@ -40,7 +40,7 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
             tokio::time::sleep(LOOK_AGAIN).await;
         };
         let after = loop {
-            let after = until_known(|| copyset.look(chunk)).await;
+            let after = until_known(|| copyset.digest(chunk)).await;
             if after.progress.applied >= theirs.progress.begun {
                 break after;
             }
