@@ -295,9 +295,9 @@ impl MetaState {
         }
         if self.ids_of(row.tenant.id).count() >= row.ids_max as usize {
             return Err(Refusal::no_space(format!(
-                "the tenant has too many volumes, with deleted ones; run spline trash purge, delete \
-                 the snapshots of deleted volumes, or wait until their space is freed: \
-                 tenant={tenant} limit={}",
+                "the tenant has too many volumes, with deleted ones; purge some of those that \
+                 spline trash ls lists, delete the snapshots of deleted volumes, or wait until \
+                 their space is freed: tenant={tenant} limit={}",
                 row.ids_max
             )));
         }
