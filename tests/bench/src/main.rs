@@ -114,6 +114,9 @@ struct Args {
     /// Leave the cluster with TLS out of the part replicated
     #[arg(long)]
     no_tls: bool,
+    /// In the part replicated, also count system calls, context switches, log entries and bytes
+    #[arg(long)]
+    counts: bool,
     /// Another build for the parts replicated, hosts, clones and snapshots: a name, and the
     /// directory with its programs. It gets a cluster of its own. May be given several times
     #[arg(long = "build", value_name = "NAME=DIR[,copysets=N]")]
@@ -260,6 +263,7 @@ fn measure_part(part: &str, args: &Args) -> anyhow::Result<String> {
             let lineup = replicated::Lineup {
                 peers: &args.peers,
                 has_ceph: !args.no_ceph,
+                has_counts: args.counts,
                 builds: &builds,
                 write_seconds: args.write_seconds,
             };

@@ -128,6 +128,8 @@ pub struct Lineup<'a> {
     pub peers: &'a [RunningPeer],
     /// Whether Ceph is started, for the workloads of one volume.
     pub has_ceph: bool,
+    /// Whether system calls, switches and bytes are counted too.
+    pub has_counts: bool,
     /// Builds of Spline. The last one without TLS is compared with all other systems.
     pub builds: &'a [Build],
     /// Length of a run that writes, in place of [`Run::seconds`].
@@ -182,11 +184,14 @@ pub fn section(wanted: &str, lineup: &Lineup<'_>, run: &Run) -> anyhow::Result<S
         ## Our cluster beside its peers\n\n\
         Three replicas on one disk, uncached. The client is fio, and for a guest's disk the driver of \
         the `blkio` crate, each with a thread for each volume. CPU is the time of the whole machine \
-        for one request.\n\n\
+        for one request.\n";
+    let of_counts = "\n\
         Counts are for one request, in runs of their own: events of the whole machine and of the \
         servers alone, Raft's log entries and its appends to both followers, and the bytes that \
         reach the disk for each of the client's, per replica.\n";
-    Ok(head.to_owned() + &all_tables(wanted, lineup, run)?)
+    Ok(head.to_owned()
+        + if lineup.has_counts { of_counts } else { "" }
+        + &all_tables(wanted, lineup, run)?)
 }
 
 /// The same for replicas on the gateway's host, with shared memory and without.
@@ -200,7 +205,7 @@ pub fn carriers_section(own: &Build, peers: &[RunningPeer], run: &Run) -> anyhow
         As [above](#our-cluster-beside-its-peers). Over TCP, a read takes the way that it takes to \
         a replica on another host, but without a network or TLS.\n";
     let builds = &[own.over_tcp(), own.clone()];
-    let lineup = Lineup { peers, has_ceph: false, builds, write_seconds: None };
+    let lineup = Lineup { peers, has_ceph: false, has_counts: false, builds, write_seconds: None };
     Ok(head.to_owned() + &all_tables(WANTED, &lineup, run)?)
 }
 
@@ -269,10 +274,15 @@ fn tables(selection: &Selection<'_>, lineup: &Lineup<'_>, run: &Run) -> anyhow::
         let seconds = lineup.write_seconds.filter(|_| !workload.only_reads());
         let timed = Run { seconds: seconds.unwrap_or(run.seconds), ..*run };
         speeds += &speed::rows(&mut systems, &name, workload, &timed)?;
-        costs += &counts::rows(&mut systems, &name, workload, run.span)?;
+        if lineup.has_counts {
+            costs += &counts::rows(&mut systems, &name, workload, run.span)?;
+        }
     }
     if !selection.workloads.is_empty() {
-        write!(text, "\n{speeds}\n{costs}")?;
+        write!(text, "\n{speeds}")?;
+        if lineup.has_counts {
+            write!(text, "\n{costs}")?;
+        }
     }
 
     if !selection.pauses.is_empty() {
