@@ -10,8 +10,8 @@
 //! keeps policy and certificate up to date. `resolver` looks up host names. Must never know: the
 //! data plane, raft, which process serves a call.
 //!
-//! Generated types are used only in `*/service.rs` and `*/service/`, the client's transport, the
-//! chunkserver's heartbeat and the command line.
+//! Generated types stay in the modules that make or serve calls. `tests/tidy/src/source.rs` lists
+//! those.
 
 pub mod activity_reporter;
 pub mod caller;

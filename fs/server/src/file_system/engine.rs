@@ -53,6 +53,15 @@ pub(super) struct Lending {
     pub(super) has_failed: bool,
 }
 
+/// The state of one open file system.
+///
+/// All tasks of the file system run on one thread, and borrow the engine only between their awaits.
+/// So a request changes the rows in memory at once, without locks, and the committer later makes a
+/// batch of such changes durable. An answer waits for that batch where `shared_is_durable` demands
+/// it.
+///
+/// The price is that one file system uses one CPU, and that a page which is not cached holds up all
+/// of its requests.
 pub(super) struct Engine {
     pub(super) opening: Opening,
     /// That of the rows when they were opened.
