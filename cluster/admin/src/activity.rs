@@ -133,7 +133,7 @@ impl MdsClient {
             VolumeOrder::Latency => pb::top_request::Order::Latency,
         };
         let request = pb::TopRequest { order: order.into(), limit: limit.into(), volume: only };
-        self.look(pb::activity::Top, request).await.map(Activity::from)
+        self.query(pb::activity::Top, request).await.map(Activity::from)
     }
 }
 

@@ -31,7 +31,7 @@ impl MdsClient {
 
     /// The webhooks, without the secret parts of their URLs.
     pub async fn webhooks(&self) -> Result<Vec<Webhook>> {
-        let asked = self.look(pb::alerts::ListWebhooks, pb::ListWebhooksRequest {});
+        let asked = self.query(pb::alerts::ListWebhooks, pb::ListWebhooksRequest {});
         Ok(plain_list(asked.await?.webhooks))
     }
 }

@@ -59,7 +59,7 @@ impl MdsClient {
 
     /// All stores.
     pub async fn stores(&self) -> Result<Vec<BackupStore>> {
-        let asked = self.look(pb::backups::ListStores, pb::ListStoresRequest {});
+        let asked = self.query(pb::backups::ListStores, pb::ListStoresRequest {});
         Ok(plain_list(asked.await?.stores))
     }
 

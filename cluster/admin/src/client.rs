@@ -1,5 +1,6 @@
 //! The connection to the metadata servers. Their leader changes, and an answer may be lost, so each
-//! call says whether it may be repeated: [`look`](MdsClient::look), [`change`](MdsClient::change)
+//! call says whether it may be repeated: [`query`](MdsClient::query),
+//! [`change`](MdsClient::change)
 //! or [`ensure`](MdsClient::ensure).
 //!
 //! Called by the modules with the calls. Must not know any of them.
@@ -132,7 +133,11 @@ impl MdsClient {
     }
 
     /// Makes a call that changes nothing.
-    pub(crate) async fn look<M: Method>(&self, method: M, request: M::Request) -> Result<M::Reply> {
+    pub(crate) async fn query<M: Method>(
+        &self,
+        method: M,
+        request: M::Request,
+    ) -> Result<M::Reply> {
         self.ask(&self.leader, LOOK, method, request).await
     }
 

@@ -204,6 +204,6 @@ impl MdsClient {
 
     /// Chunkservers and copysets.
     pub async fn status(&self) -> Result<ClusterStatus> {
-        self.look(pb::cluster::Status, pb::StatusRequest {}).await.map(ClusterStatus::from)
+        self.query(pb::cluster::Status, pb::StatusRequest {}).await.map(ClusterStatus::from)
     }
 }

@@ -107,7 +107,7 @@ impl MdsClient {
     /// Checks the stop of the hosts that `what` names. `None` if the metadata server is too old.
     pub async fn check_stop(&self, what: &str) -> Result<Option<StopCheck>> {
         let request = pb::DisksRequest { what: what.into(), force: false };
-        match self.look(pb::disks::CheckStop, request).await {
+        match self.query(pb::disks::CheckStop, request).await {
             Err(Error::Unsupported { .. }) => Ok(None),
             checked => Ok(Some(checked?.into())),
         }
@@ -116,7 +116,7 @@ impl MdsClient {
     /// Refuses what a drain would, and changes nothing. An older metadata server checks nothing.
     pub async fn check_drain(&self, what: &str) -> Result<()> {
         let request = pb::DisksRequest { what: what.into(), force: false };
-        match self.look(pb::disks::CheckDrain, request).await {
+        match self.query(pb::disks::CheckDrain, request).await {
             Err(Error::Unsupported { .. }) => Ok(()),
             checked => checked.map(drop),
         }
@@ -127,7 +127,7 @@ impl MdsClient {
     pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {
         let heard_within_ms = within.map(|within| within.as_millis() as u64);
         let asked = pb::LookAtDisksRequest { what: what.map(Into::into), heard_within_ms };
-        self.look(pb::disks::Look, asked).await.map(Disks::from)
+        self.query(pb::disks::Look, asked).await.map(Disks::from)
     }
 
     /// Applies an action to the chunkservers that `what` names.

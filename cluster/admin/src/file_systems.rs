@@ -145,13 +145,13 @@ impl MdsClient {
         name: String,
         after: String,
     ) -> Result<pb::ListFileSystemsReply> {
-        self.look(pb::file_systems::List, pb::ListFileSystemsRequest { name, after }).await
+        self.query(pb::file_systems::List, pb::ListFileSystemsRequest { name, after }).await
     }
 
     /// Asks the server of a file system. That opens a closed one, and formats a new one.
     pub async fn inspect_file_system(&self, name: &VolumeName) -> Result<FileSystemDetails> {
         let request = pb::InspectFileSystemRequest { name: name.to_string() };
-        self.look(pb::file_systems::Inspect, request).await.map(Into::into)
+        self.query(pb::file_systems::Inspect, request).await.map(Into::into)
     }
 
     /// Evicts the mounts of a host, and returns their number. Connected ones need `force`.
@@ -166,7 +166,7 @@ impl MdsClient {
         loop {
             let after = all.last().map_or(0, |last| last.inode);
             let request = pb::ListDirectoryQuotasRequest { name: name.to_string(), after };
-            let page = self.look(pb::file_systems::ListQuotas, request).await?.quotas;
+            let page = self.query(pb::file_systems::ListQuotas, request).await?.quotas;
             if page.last().is_none_or(|last| last.inode <= after) {
                 all.sort_by(|one, other| one.path.cmp(&other.path));
                 return Ok(all);
@@ -183,7 +183,7 @@ impl MdsClient {
     ) -> Result<Option<DirectoryQuota>> {
         let after = inode.saturating_sub(1);
         let request = pb::ListDirectoryQuotasRequest { name: name.to_string(), after };
-        let page = self.look(pb::file_systems::ListQuotas, request).await?.quotas;
+        let page = self.query(pb::file_systems::ListQuotas, request).await?.quotas;
         Ok(page.into_iter().find(|quota| quota.inode == inode).map(Into::into))
     }
 

@@ -43,6 +43,6 @@ impl MdsClient {
     /// The last `minutes`, with one sample for `step_minutes`. It needs no metadata leader.
     pub async fn history(&self, minutes: u32, step_minutes: u32) -> Result<History> {
         let request = pb::HistoryRequest { minutes, step_minutes, from_leader: false };
-        self.look(pb::activity::History, request).await.map(History::from)
+        self.query(pb::activity::History, request).await.map(History::from)
     }
 }

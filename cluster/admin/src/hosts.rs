@@ -183,7 +183,7 @@ impl MdsClient {
 
     /// All hosts, and who may speak plain text.
     pub async fn hosts(&self) -> Result<Hosts> {
-        self.look(pb::hosts::List, pb::ListHostsRequest {}).await.map(Hosts::from)
+        self.query(pb::hosts::List, pb::ListHostsRequest {}).await.map(Hosts::from)
     }
 
     /// Revokes a host's certificate and token; with `force` even if it runs a metadata server.
@@ -229,7 +229,7 @@ impl MdsClient {
     /// The cluster's certificate authority.
     pub async fn authority(&self) -> Result<Authority> {
         let request = pb::ShowAuthorityRequest {};
-        self.look(pb::hosts::ShowAuthority, request).await.map(Authority::from)
+        self.query(pb::hosts::ShowAuthority, request).await.map(Authority::from)
     }
 
     /// Begins to replace the authority.

@@ -36,7 +36,7 @@ fn unreadable(message: String) -> Error {
 impl MdsClient {
     /// All keys, the current one first.
     pub async fn keys(&self) -> Result<Vec<Key>> {
-        let asked = self.look(pb::keys::List, pb::ListKeysRequest {});
+        let asked = self.query(pb::keys::List, pb::ListKeysRequest {});
         let key = |pb::WrappingKey { name, public_key, current, volumes, missing_on, tenant }| {
             let public: PublicKey = public_key.parse().map_err(unreadable)?;
             Ok(Key {

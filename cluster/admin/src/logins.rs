@@ -73,7 +73,7 @@ impl MdsClient {
 
     /// The provider, if there is one.
     pub async fn login_provider(&self) -> Result<Option<LoginProvider>> {
-        match self.look(pb::logins::GetProvider, pb::ProviderRequest {}).await {
+        match self.query(pb::logins::GetProvider, pb::ProviderRequest {}).await {
             Err(Error::NotFound(_) | Error::Unsupported { .. }) => Ok(None),
             found => Ok(Some(found?.into())),
         }

@@ -67,7 +67,7 @@ impl MdsClient {
     }
 
     async fn list_members(&self, from_leader: bool) -> Result<MdsGroup> {
-        let reply = self.look(pb::members::List, pb::ListMembersRequest { from_leader }).await?;
+        let reply = self.query(pb::members::List, pb::ListMembersRequest { from_leader }).await?;
         let pb::ListMembersReply { term, members, warnings, up_to_date } = reply;
 
         let members: Vec<Member> = plain_list(members);
@@ -96,7 +96,7 @@ impl MdsClient {
     ) -> Result<BTreeMap<String, String>> {
         let changes = pb::ClusterSettings { values: changes.into_iter().collect() };
         let all = if changes.values.is_empty() {
-            self.look(pb::members::Settings, pb::SettingsRequest {}).await?
+            self.query(pb::members::Settings, pb::SettingsRequest {}).await?
         } else {
             self.change(pb::members::Set, changes).await?
         };

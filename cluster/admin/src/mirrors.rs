@@ -75,7 +75,7 @@ impl MdsClient {
     }
 
     async fn list_sites(&self) -> Result<pb::ListSitesReply> {
-        self.look(pb::sites::List, pb::ListSitesRequest {}).await
+        self.query(pb::sites::List, pb::ListSitesRequest {}).await
     }
 
     /// Adds a site, unless it exists as asked.
@@ -96,7 +96,7 @@ impl MdsClient {
 
     /// This site's side of each mirror, by name.
     pub async fn mirrors(&self) -> Result<Vec<Mirror>> {
-        let asked = self.look(pb::mirrors::List, pb::ListMirrorsRequest {});
+        let asked = self.query(pb::mirrors::List, pb::ListMirrorsRequest {});
         Ok(plain_list(asked.await?.mirrors))
     }
 

@@ -84,7 +84,7 @@ impl MdsClient {
     }
 
     async fn nvme_page(&self, volume: String, after: u64) -> Result<pb::ListNvmeReply> {
-        self.look(pb::nvme::List, pb::ListNvmeRequest { volume, after }).await
+        self.query(pb::nvme::List, pb::ListNvmeRequest { volume, after }).await
     }
 
     /// Creates or changes an export, and waits some seconds for a portal to serve it.

@@ -84,7 +84,7 @@ pub type QuotaLimit = Option<u64>;
 impl MdsClient {
     /// All pools, `default` first.
     pub async fn pools(&self) -> Result<Vec<Pool>> {
-        let asked = self.look(pb::pools::List, pb::ListPoolsRequest {});
+        let asked = self.query(pb::pools::List, pb::ListPoolsRequest {});
         Ok(plain_list(asked.await?.pools))
     }
 
@@ -139,7 +139,7 @@ impl MdsClient {
 
     /// All quotas, by prefix.
     pub async fn quotas(&self) -> Result<Vec<Quota>> {
-        let asked = self.look(pb::quotas::List, pb::ListQuotasRequest {});
+        let asked = self.query(pb::quotas::List, pb::ListQuotasRequest {});
         Ok(plain_list(asked.await?.quotas))
     }
 

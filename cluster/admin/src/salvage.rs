@@ -71,7 +71,7 @@ impl MdsClient {
     /// What a salvage may have cost a volume.
     pub async fn losses(&self, name: &VolumeName) -> Result<Losses> {
         let asked = pb::GetVolumeRequest { name: name.to_string() };
-        let reply = self.look(pb::salvage::Losses, asked);
+        let reply = self.query(pb::salvage::Losses, asked);
         let pb::VolumeLosses { verdict, accepted, ranges } = reply.await?;
         Ok(Losses { verdict: verdict.into(), accepted, ranges: plain_list(ranges) })
     }

@@ -54,7 +54,7 @@ impl MdsClient {
 
     /// How far the last check of all disks has come.
     pub async fn scrub_status(&self) -> Result<Scrub> {
-        self.look(pb::cluster::ScrubStatus, pb::ScrubStatusRequest {}).await.map(scrub)
+        self.query(pb::cluster::ScrubStatus, pb::ScrubStatusRequest {}).await.map(scrub)
     }
 }
 

@@ -152,7 +152,7 @@ impl MdsClient {
             after: after.map(|(volume_id, era)| pb::SnapshotRef { volume_id, era }),
             selectors: texts(selectors),
         };
-        let reply = self.look(pb::snapshots::List, request).await?;
+        let reply = self.query(pb::snapshots::List, request).await?;
         let next = reply.next.map(|next| (next.volume_id, next.era));
         Ok((plain_list(reply.snapshots), next))
     }
@@ -171,7 +171,7 @@ impl MdsClient {
             after: after.unwrap_or_default(),
             limit: limit.unwrap_or_default(),
         };
-        let reply = self.look(pb::snapshots::Diff, request).await?;
+        let reply = self.query(pb::snapshots::Diff, request).await?;
 
         let range = |pb::ChangedRange { offset, length }| ChangedRange { offset, length };
         Ok(DiffPage {
@@ -246,7 +246,7 @@ impl MdsClient {
     /// The clones that need a snapshot, or any snapshot of a volume.
     pub async fn children(&self, name: &VolumeName) -> Result<Vec<String>> {
         let asked =
-            self.look(pb::snapshots::Children, pb::SnapshotRequest { name: name.to_string() });
+            self.query(pb::snapshots::Children, pb::SnapshotRequest { name: name.to_string() });
         Ok(asked.await?.volumes)
     }
 }

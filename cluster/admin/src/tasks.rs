@@ -56,12 +56,12 @@ impl MdsClient {
 
     /// The tasks that wait or run; with `ended` also the last ones that have ended.
     pub async fn tasks(&self, ended: bool) -> Result<Tasks> {
-        self.look(pb::tasks::List, pb::ListTasksRequest { ended }).await.map(Tasks::from)
+        self.query(pb::tasks::List, pb::ListTasksRequest { ended }).await.map(Tasks::from)
     }
 
     /// One task.
     pub async fn task(&self, id: u64) -> Result<Task> {
-        let asked = self.look(pb::tasks::Get, pb::TaskRequest { id });
+        let asked = self.query(pb::tasks::Get, pb::TaskRequest { id });
         asked.await.map(Task::from)
     }
 
@@ -89,7 +89,7 @@ impl MdsClient {
 
     /// The schedules of backups or of snapshots; of all volumes if `volume` is empty.
     pub async fn schedules(&self, volume: String, backups: bool) -> Result<Vec<Schedule>> {
-        let asked = self.look(pb::schedules::List, pb::ListSchedulesRequest { volume, backups });
+        let asked = self.query(pb::schedules::List, pb::ListSchedulesRequest { volume, backups });
         Ok(plain_list(asked.await?.schedules))
     }
 
@@ -116,6 +116,6 @@ impl MdsClient {
     /// The group schedules of backups or of snapshots.
     pub async fn group_schedules(&self, backups: bool) -> Result<Vec<GroupSchedule>> {
         let request = pb::ListSchedulesRequest { volume: String::new(), backups };
-        Ok(plain_list(self.look(pb::schedules::List, request).await?.groups))
+        Ok(plain_list(self.query(pb::schedules::List, request).await?.groups))
     }
 }

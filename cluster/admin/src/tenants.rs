@@ -58,7 +58,7 @@ impl TenantChanges {
 impl MdsClient {
     /// The tenants, and the public images.
     pub async fn tenants(&self) -> Result<TenantList> {
-        let asked = self.look(pb::tenants::List, pb::ListTenantsRequest {});
+        let asked = self.query(pb::tenants::List, pb::ListTenantsRequest {});
         let pb::ListTenantsReply { tenants, public_images } = asked.await?;
         Ok(TenantList { tenants: plain_list(tenants), public_images })
     }

@@ -142,7 +142,7 @@ impl MdsClient {
 
     /// Makes one step of a walk, which takes a few seconds at most. Returns whether there is more.
     pub async fn advance_walk(&self, walk: &mut FileWalk) -> Result<bool> {
-        let step = self.look(pb::file_systems::Walk, walk.request.clone()).await?;
+        let step = self.query(pb::file_systems::Walk, walk.request.clone()).await?;
 
         walk.files += step.files;
         walk.bytes += step.bytes;

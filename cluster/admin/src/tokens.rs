@@ -56,7 +56,7 @@ impl MdsClient {
     /// Those of these tokens that are valid.
     pub async fn check_tokens(&self, hashes: &[TokenHash]) -> Result<Vec<(TokenHash, Token)>> {
         let request = pb::CheckTokensRequest { hashes: crate::volumes::texts(hashes) };
-        let asked = self.look(pb::tokens::Check, request);
+        let asked = self.query(pb::tokens::Check, request);
         let found = asked.await?.tokens.into_iter();
         Ok(found.filter_map(|token| Some((token.hash.parse().ok()?, token.into()))).collect())
     }
@@ -87,7 +87,7 @@ impl MdsClient {
 
     /// Ends a login. Any other token stays valid.
     pub async fn log_out(&self, token: &ApiToken) -> Result<()> {
-        let asked = self.look(pb::tokens::LogOut, pb::LogOutRequest { token: token.reveal() });
+        let asked = self.query(pb::tokens::LogOut, pb::LogOutRequest { token: token.reveal() });
         asked.await.map(drop)
     }
 }

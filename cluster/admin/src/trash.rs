@@ -66,7 +66,7 @@ impl MdsClient {
 
     async fn trash_page(&self, name: String, after: u64) -> Result<pb::ListTrashReply> {
         let request = pb::ListTrashRequest { name, after };
-        self.look(pb::trash::List, request).await
+        self.query(pb::trash::List, request).await
     }
 
     /// Takes a volume out of the trash, by default under the name that it had.

@@ -303,14 +303,14 @@ impl MdsClient {
         let limit = filter.limit.unwrap_or(PAGE_VOLUMES).clamp(1, PAGE_VOLUMES);
         let (search, order) = (filter.search.clone(), filter.order.clone());
         let request = pb::ListVolumesRequest { after, limit, selectors, pool, search, order };
-        let reply = self.look(pb::volumes::List, request).await?;
+        let reply = self.query(pb::volumes::List, request).await?;
         Ok((plain_list(reply.volumes), reply.next))
     }
 
     /// One volume.
     pub async fn get(&self, name: &VolumeName) -> Result<Volume> {
         let request = pb::GetVolumeRequest { name: name.to_string() };
-        self.look(pb::volumes::Get, request).await.map(Volume::from)
+        self.query(pb::volumes::Get, request).await.map(Volume::from)
     }
 
     /// One volume, or `None` if there is none of that name.
@@ -368,7 +368,7 @@ impl MdsClient {
         let (name, limits) =
             (name.to_string(), limits.map(ToString::to_string).unwrap_or_default());
         let request = pb::CheckSettingsRequest { name, limits, labels: texts(labels), protected };
-        match self.look(pb::volumes::CheckSettings, request).await {
+        match self.query(pb::volumes::CheckSettings, request).await {
             Ok(_) | Err(Error::Unsupported { .. }) => Ok(()),
             Err(error) => Err(error),
         }

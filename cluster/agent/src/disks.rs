@@ -78,7 +78,7 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     /// The disks of these units, with the results of the probes that have ended.
-    pub(crate) fn look(&mut self, units: &[Unit]) -> Vec<Disk> {
+    pub(crate) fn probe_all(&mut self, units: &[Unit]) -> Vec<Disk> {
         let mounts = MountTable::of_host();
         let chunkservers = units.iter().filter(|unit| unit.service == Service::Chunkservers);
         let disks = Vec::from_iter(chunkservers.filter_map(|unit| self.disk(unit, &mounts)));

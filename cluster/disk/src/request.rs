@@ -65,7 +65,7 @@ impl Request {
             // The caller may have stopped waiting.
             Done::Caller(caller) => drop(caller.send((result, buffer))),
             Done::List(reporter) => reporter.report(buffer, result.is_err()),
-            Done::Batch(reporter) => reporter.note(result),
+            Done::Batch(reporter) => reporter.note_result(result),
         }
     }
 }

@@ -35,7 +35,7 @@ impl BatchReporter {
         Arc::new(Self { outcome: Mutex::default(), caller: Some(caller) })
     }
 
-    pub(crate) fn note(&self, result: io::Result<usize>) {
+    pub(crate) fn note_result(&self, result: io::Result<usize>) {
         let mut outcome = self.outcome.lock().unwrap_or_else(PoisonError::into_inner);
         match result {
             Ok(bytes) => outcome.written_bytes += bytes,

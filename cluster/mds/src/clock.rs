@@ -123,7 +123,7 @@ struct Watch {
 
 impl Retentions {
     /// Looks at all that is kept, and forgets the rest. `date_ms` is the earliest time.
-    pub(crate) fn look(&mut self, all: &[Retained], date_ms: u64, now: Moment) {
+    pub(crate) fn track_retained(&mut self, all: &[Retained], date_ms: u64, now: Moment) {
         let before = std::mem::take(&mut self.watches);
         let has_looked = std::mem::replace(&mut self.has_looked, true);
         for &Retained { key, time, ends_ms } in all {
@@ -213,7 +213,7 @@ mod tests {
         let (mut retentions, start) = (Retentions::default(), Moment::now());
         (0..1000).find(|day| {
             let now = start + Duration::from_secs(day * DAY_S);
-            retentions.look(&kept, date_on(*day) * DAY_S * 1000, now);
+            retentions.track_retained(&kept, date_on(*day) * DAY_S * 1000, now);
             retentions.is_over([1, 1])
         })
     }
@@ -239,10 +239,10 @@ mod tests {
         let (time, date_ms) = (Duration::from_secs(7 * DAY_S), 500 * DAY_S * 1000);
         let kept = [Retained { key: [1, 1], time, ends_ms: 107 * DAY_S * 1000 }];
         let (mut retentions, start) = (Retentions::default(), Moment::now());
-        retentions.look(&[], date_ms, start);
+        retentions.track_retained(&[], date_ms, start);
 
         for day in 0..=7 {
-            retentions.look(&kept, date_ms, start + Duration::from_secs(day * DAY_S));
+            retentions.track_retained(&kept, date_ms, start + Duration::from_secs(day * DAY_S));
             assert_eq!(retentions.is_over([1, 1]), day == 7, "day={day}");
         }
     }

@@ -18,7 +18,7 @@ impl Shadow {
     }
 
     /// Checks `state`, to which `command` was just applied, and catches up with it.
-    pub fn follow(&mut self, state: &MetaState, command: &Command, outcome: &Outcome) {
+    pub fn check_and_apply(&mut self, state: &MetaState, command: &Command, outcome: &Outcome) {
         let Some(before) = self.0.as_deref_mut() else { return };
 
         if outcome.is_err() {

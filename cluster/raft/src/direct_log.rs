@@ -167,10 +167,10 @@ impl DirectLog {
 
     /// Counts what a voter has synced, and wakes the core's streams if they can read so many
     /// `entries`. `None` if the reservation is closed: then the core commits the rest.
-    pub(crate) fn note(&self, synced: Synced, entries: u64) -> Option<ReservationStatus> {
+    pub(crate) fn note_synced(&self, synced: Synced, entries: u64) -> Option<ReservationStatus> {
         let mut state = self.shared.state.lock();
         let reservation = state.reservation.as_mut()?;
-        reservation.note(synced);
+        reservation.note_synced(synced);
         if reservation.widen_readable(entries) {
             self.shared.readable.notify_waiters();
         }

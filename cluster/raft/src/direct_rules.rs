@@ -235,7 +235,7 @@ impl Reservation {
         Some(id)
     }
 
-    pub(crate) fn note(&mut self, synced: Synced) {
+    pub(crate) fn note_synced(&mut self, synced: Synced) {
         for voter in self.tally.voters.iter_mut().filter(|voter| voter.node == synced.node) {
             voter.last = voter.last.max(synced.last);
         }

@@ -117,7 +117,7 @@ impl Tail {
         let failed = state.failed;
         drop(state);
 
-        waiters.into_iter().for_each(|(_, done)| done.tell(health(failed)));
+        waiters.into_iter().for_each(|(_, done)| done.complete(health(failed)));
         self.durable.notify_waiters();
     }
 }

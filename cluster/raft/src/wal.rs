@@ -181,7 +181,7 @@ impl Wal {
             Ok(()) => shared.queued(state),
             Err((done, error)) => {
                 drop(state);
-                done.tell(Err(error));
+                done.complete(Err(error));
             }
         }
     }
@@ -220,7 +220,7 @@ impl Wal {
             }
             Some(error) => {
                 drop(state);
-                done.tell(Err(error));
+                done.complete(Err(error));
             }
         }
     }

@@ -197,7 +197,7 @@ pub fn plan(view: &View, limits: Limits, random: &mut impl Rng) -> Plan {
     }
 
     let obstacles =
-        round.obstacles.iter().map(|((reason, rule), count)| rule.tell(*reason, *count));
+        round.obstacles.iter().map(|((reason, rule), count)| rule.describe(*reason, *count));
     Plan { obstacles: obstacles.collect(), operators: round.operators }
 }
 

@@ -28,7 +28,7 @@ pub enum Rule {
 
 impl Rule {
     /// Tells that the rule holds up `count` changes, and what helps.
-    pub fn tell(self, reason: Reason, count: usize) -> String {
+    pub fn describe(self, reason: Reason, count: usize) -> String {
         let what = match reason {
             Reason::Repair => "be rebuilt",
             Reason::Drain => "leave a draining chunkserver",

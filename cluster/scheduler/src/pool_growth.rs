@@ -30,7 +30,7 @@ pub struct Growth(BTreeMap<PoolId, VecDeque<Sample>>);
 
 impl Growth {
     /// Takes a sample of each pool for which one is due, and forgets pools that are gone.
-    pub fn note(&mut self, pools: &[Space], now: Instant) {
+    pub fn take_samples(&mut self, pools: &[Space], now: Instant) {
         self.0.retain(|id, _| pools.iter().any(|space| space.pool.id == *id));
 
         for space in pools.iter().filter(|space| space.is_complete) {
@@ -75,8 +75,8 @@ mod tests {
         let mut space = Space { available: 6000, is_complete: true, ..Space::default() };
         for used in history {
             space.used = used;
-            growth.note(std::slice::from_ref(&space), now);
-            growth.note(std::slice::from_ref(&space), now + INTERVAL / 2);
+            growth.take_samples(std::slice::from_ref(&space), now);
+            growth.take_samples(std::slice::from_ref(&space), now + INTERVAL / 2);
             now += INTERVAL;
         }
         growth.time_to_full(&space).map(|time| time.as_secs() / 60)

@@ -47,7 +47,7 @@ pub fn doubted_flattens(state: &MetaState, plan: &Plan) -> Vec<VolumeId> {
 
 /// Each volume that has data in the copysets of a plan or in lost stripes, with its loss
 /// unless it is intact.
-pub fn judge(
+pub fn judge_volumes(
     state: &MetaState,
     plan: &Plan,
     stripes: &LostStripes,

@@ -136,7 +136,7 @@ impl Replies<'_> {
     /// For attributes that may lower the kernel's size.
     fn note_size(&mut self, file: &Attributes, thread: Option<NonZeroU32>) {
         if self.state.handles.is_open(file.ino) {
-            self.zeroed_tails.note(file, thread, self.now);
+            self.zeroed_tails.note_attributes(file, thread, self.now);
         }
     }
 

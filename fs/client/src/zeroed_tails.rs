@@ -41,7 +41,12 @@ pub(crate) struct ZeroedTails {
 
 impl ZeroedTails {
     /// For attributes that may lower the kernel's size.
-    pub(crate) fn note(&mut self, file: &Attributes, thread: Option<NonZeroU32>, now: Moment) {
+    pub(crate) fn note_attributes(
+        &mut self,
+        file: &Attributes,
+        thread: Option<NonZeroU32>,
+        now: Moment,
+    ) {
         let (ino, start, until) = (file.ino, file.size, now + REPLY_LIMIT);
         self.tails.retain(|tail| now < tail.until);
         if let Some(tail) = self.tails.iter_mut().find(|it| (it.ino, it.start) == (ino, start)) {

@@ -88,7 +88,7 @@ pub fn note_failure(path: Path, reason: &str) {
     if !is_allowed(path.carrier) {
         return;
     }
-    let Some(pause) = FAILURES.lock().note(path, reason, Instant::now()) else { return };
+    let Some(pause) = FAILURES.lock().note_failure(path, reason, Instant::now()) else { return };
     metrics::count_failures(path.carrier, 1);
     let (carrier, peer) = (path.carrier.name(), path.there);
     tracing::warn!(carrier, %peer, reason, ?pause, "a carrier can not be used, TCP takes its place");

@@ -10,7 +10,7 @@ pub(super) fn check(findings: &mut Findings) {
     let mounted = read("/proc/self/mounts");
     for line in entries(&read("/etc/fstab")) {
         let is_mounted = entries(&mounted).any(|it| is_same_place(it.dir, line.dir));
-        findings.add("fstab", Ok(judge(&line, is_mounted)));
+        findings.add("fstab", Ok(check_entry(&line, is_mounted)));
     }
 }
 
@@ -35,7 +35,7 @@ fn is_same_place(mounted: &str, written: &str) -> bool {
     mounted == written || fs::canonicalize(written).is_ok_and(|real| real.as_os_str() == mounted)
 }
 
-fn judge(Entry { dir, options }: &Entry, is_mounted: bool) -> Finding {
+fn check_entry(Entry { dir, options }: &Entry, is_mounted: bool) -> Finding {
     let has = |option| options.split(',').any(|it| it == option);
     let is_wanted = !has("noauto") && !has("x-systemd.automount");
 
@@ -62,7 +62,7 @@ mod tests {
         let table = "# a /a spline\n/dev/sda /b ext4 defaults\nc /c spline defaults 0 0\n\
                      d /d spline ro,_netdev\ne /e fuse.spline noauto\nf\t/f\tspline";
         let problems = |is_mounted| {
-            let is_problem = |it: &Entry| judge(it, is_mounted).verdict == Verdict::Problem;
+            let is_problem = |it: &Entry| check_entry(it, is_mounted).verdict == Verdict::Problem;
             Vec::from_iter(entries(table).filter(is_problem).map(|it| it.dir))
         };
         assert_eq!(problems(true), ["/c", "/f"]);

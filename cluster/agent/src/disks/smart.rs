@@ -24,10 +24,10 @@ pub(super) async fn ask(device: String) -> Option<Smart> {
     // Its exit status is not 0 for a disk that is failing.
     let line = ["smartctl", "--json", "--health", "--attributes", &device];
     let output = program::attempt(&line, LOOK_LIMIT).await.ok()?;
-    judge(&serde_json::from_slice(&output.stdout).ok()?)
+    parse_report(&serde_json::from_slice(&output.stdout).ok()?)
 }
 
-fn judge(report: &Value) -> Option<Smart> {
+fn parse_report(report: &Value) -> Option<Smart> {
     let has_passed = report["smart_status"]["passed"].as_bool()?;
     let table = report["ata_smart_attributes"]["table"].as_array().map_or(&[][..], Vec::as_slice);
     let named = |names: &'static [&str]| {
@@ -59,7 +59,7 @@ mod tests {
 
     fn judged(mut report: Value, passed: bool) -> (String, Option<u32>) {
         report["smart_status"] = json!({ "passed": passed });
-        let smart = judge(&report).expect("it has SMART");
+        let smart = parse_report(&report).expect("it has SMART");
         (smart.warning.unwrap_or_default(), smart.wear_percent)
     }
 
@@ -85,6 +85,6 @@ mod tests {
 
     #[test]
     fn a_device_without_smart_is_not_judged() {
-        assert_eq!(judge(&json!({ "smartctl": { "exit_status": 1 } })), None);
+        assert_eq!(parse_report(&json!({ "smartctl": { "exit_status": 1 } })), None);
     }
 }

@@ -64,7 +64,7 @@ impl Reporter {
     }
 
     async fn round(&mut self) -> Result<(), Failure> {
-        let mut report = self.look().await;
+        let mut report = self.make_report().await;
         if spline_trust::current().host().is_some_and(|host| !host.has(Role::Mds)) {
             return self.leader.ask(LOOK, pb::agents::Report, report).await.map(drop);
         }
@@ -84,13 +84,13 @@ impl Reporter {
         Ok(())
     }
 
-    async fn look(&mut self) -> pb::AgentReport {
+    async fn make_report(&mut self) -> pb::AgentReport {
         let units = units::all().await.unwrap_or_else(|error| {
             tracing::debug!(error = format!("{error:#}"), "could not ask systemd");
             Vec::new()
         });
 
-        let disks = self.disks.look(&units);
+        let disks = self.disks.probe_all(&units);
         self.metrics.forget_disks();
         for Disk { name, smart, .. } in &disks {
             if let Some(smart) = smart {

@@ -196,7 +196,7 @@ impl OrderExecutor {
             self.server.coding.send_replace(Arc::new(orders.coding));
         }
         let coding = Arc::clone(&self.server.coding.borrow());
-        self.copysets.shards().follow(&coding).await;
+        self.copysets.shards().apply_orders(&coding).await;
 
         self.remove(&orders.removed);
         self.copysets.retire_damaged().await;

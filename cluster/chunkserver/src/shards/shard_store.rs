@@ -102,7 +102,7 @@ impl ShardStore {
     }
 
     /// Makes and removes shards. A failure is logged; the orders come again.
-    pub async fn follow(&self, orders: &CodingOrders) {
+    pub async fn apply_orders(&self, orders: &CodingOrders) {
         self.assignments.lock().clone_from(&orders.shards);
         for &HeldShard { copyset, number, .. } in &orders.removed {
             if let Err(error) = self.remove(Key { copyset, number }).await {

@@ -39,8 +39,8 @@ fn count_time(Leaderships { clock, meta_log, .. }: &Leaderships) {
     let (volumes, tiers) =
         meta_log.peek(|state| (crate::ops::trash::retained(state), retained_tiers(state)));
     let (date_ms, now) = (clock.read().earliest_ms, Moment::now());
-    clock.trash_retentions.lock().look(&volumes, date_ms, now);
-    clock.tier_retentions.lock().look(&tiers, date_ms, now);
+    clock.trash_retentions.lock().track_retained(&volumes, date_ms, now);
+    clock.tier_retentions.lock().track_retained(&tiers, date_ms, now);
 }
 
 /// Most jobs at a time. Each tick begins more, so a thousand schedules of the same hour take some

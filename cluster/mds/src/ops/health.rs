@@ -105,7 +105,7 @@ impl Past {
     /// Adds a look.
     pub(crate) fn note(&mut self, scene: &Scene, survey: &Survey) {
         self.speeds.note(&survey.left, scene.now);
-        self.growth.note(&survey.pools, scene.now);
+        self.growth.take_samples(&survey.pools, scene.now);
         self.mixed_since = (server_warnings::builds(scene).len() > 1)
             .then(|| self.mixed_since.unwrap_or(scene.now));
     }

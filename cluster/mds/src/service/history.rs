@@ -73,7 +73,7 @@ impl Recorder {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             match self.members.leaderships.current().await {
-                Ok(leadership) => self.look(&leadership).await,
+                Ok(leadership) => self.take_sample(&leadership).await,
                 Err(_) if self.copied_at.is_some_and(|at| at.elapsed() < COPY_EVERY) => {}
                 Err(_) => self.copy().await,
             }
@@ -85,7 +85,7 @@ impl Recorder {
         }
     }
 
-    async fn look(&mut self, leadership: &Leadership) {
+    async fn take_sample(&mut self, leadership: &Leadership) {
         let now_ms = self.now_ms();
         if self.looks.last().is_some_and(|it| it.unix_ms / MINUTE_MS != now_ms / MINUTE_MS) {
             self.looks.clear();

@@ -110,7 +110,7 @@ impl Machine {
         }
         let decoded = Command::decode(&command.meta).map_err(io::Error::other)?;
         let outcome = self.state.write(|state| state.apply(&decoded));
-        self.state.read(|state| self.shadow.follow(state, &decoded, &outcome));
+        self.state.read(|state| self.shadow.check_and_apply(state, &decoded, &outcome));
         self.metrics.applied(decoded.name(), &outcome);
         encode(&outcome)
     }

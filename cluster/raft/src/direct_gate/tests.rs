@@ -119,7 +119,7 @@ impl Follower {
         until("the core applies", &self.group, |group| group.applied() == Some(1)).await;
 
         assert!(self.open(2, 1));
-        self.group.member.direct.note(Synced { node: NodeId(1), last: id(2) }, 1);
+        self.group.member.direct.note_synced(Synced { node: NodeId(1), last: id(2) }, 1);
         assert!(self.applier.apply_up_to(2).await);
     }
 

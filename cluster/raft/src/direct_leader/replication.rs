@@ -227,17 +227,17 @@ impl Replication {
         if let Some(followers) = &self.parts.followers {
             followers.note_answer(node, sent.bytes, sent.begun.elapsed());
         }
-        self.note(Synced { node, last: sent.last }, self.parts.setting.entries)
+        self.note_synced(Synced { node, last: sent.last }, self.parts.setting.entries)
     }
 
     fn note_own_log(&mut self, step: u64) -> Result<(), Ending> {
         let last = self.parts.log.store().durable().ok_or(Ending::Closed)?;
-        self.note(Synced { node: self.parts.node, last }, step)
+        self.note_synced(Synced { node: self.parts.node, last }, step)
     }
 
     /// Counts what a voter has synced. The core follows if all have `step` further entries.
-    fn note(&mut self, synced: Synced, step: u64) -> Result<(), Ending> {
-        let status = self.parts.log.note(synced, step).ok_or(Ending::Closed)?;
+    fn note_synced(&mut self, synced: Synced, step: u64) -> Result<(), Ending> {
+        let status = self.parts.log.note_synced(synced, step).ok_or(Ending::Closed)?;
         let before = std::mem::replace(&mut self.tally, status.tally);
         self.parts.acks.publish(self.tally);
 

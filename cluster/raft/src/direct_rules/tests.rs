@@ -128,12 +128,12 @@ fn each_id_is_filled_once_and_in_order() {
 fn any_two_voters_commit_and_none_alone() {
     for (one, other) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
         let mut reservation = reservation();
-        reservation.note(synced(one, 12));
-        reservation.note(synced(4, 12));
+        reservation.note_synced(synced(one, 12));
+        reservation.note_synced(synced(4, 12));
         assert_eq!(reservation.committed(), None);
 
-        reservation.note(synced(other, 11));
-        reservation.note(synced(other, 10));
+        reservation.note_synced(synced(other, 11));
+        reservation.note_synced(synced(other, 10));
         assert_eq!(reservation.committed(), Some(10..=11));
     }
 }
@@ -141,14 +141,14 @@ fn any_two_voters_commit_and_none_alone() {
 #[test]
 fn the_core_reads_in_steps_what_all_voters_have() {
     let mut reservation = reservation();
-    [1, 2].into_iter().for_each(|node| reservation.note(synced(node, 13)));
+    [1, 2].into_iter().for_each(|node| reservation.note_synced(synced(node, 13)));
     assert!(!reservation.widen_readable(1));
 
-    reservation.note(synced(3, 11));
+    reservation.note_synced(synced(3, 11));
     assert!(!reservation.widen_readable(3) && reservation.readable() == 10);
     assert!(reservation.widen_readable(2) && reservation.readable() == 12);
 
     reservation.fill(BYTES);
-    reservation.note(synced(3, 12));
+    reservation.note_synced(synced(3, 12));
     assert!(reservation.widen_readable(48) && reservation.readable() == 13);
 }

@@ -191,7 +191,7 @@ impl Followers {
 
     /// Notes how long a follower took to accept an append of so many bytes.
     pub(crate) fn note_answer(&self, follower: NodeId, bytes: usize, took: Duration) {
-        self.host.state.lock().ranking.note(follower.host(), bytes, took);
+        self.host.state.lock().ranking.note_append(follower.host(), bytes, took);
     }
 }
 

@@ -148,7 +148,7 @@ impl Committer {
             (state.queue.drain(), state.oldest, self.room(&state).bytes >= SECTOR as u64)
         };
         for op in left {
-            op.done.tell(Err(io::Error::new(
+            op.done.complete(Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "write-ahead log closed while full",
             )));
@@ -189,7 +189,7 @@ impl Committer {
         self.announced = work.oldest;
         self.publish(&work.ops, &locations);
         for op in work.ops {
-            op.done.tell(Ok(()));
+            op.done.complete(Ok(()));
         }
         true
     }
@@ -249,7 +249,7 @@ impl Committer {
         self.shared.blob.notify_waiters();
         self.shared.failed.send_replace(Some(cause.clone()));
         for op in ops.into_iter().chain(queued) {
-            op.done.tell(Err(state::failed(&cause)));
+            op.done.complete(Err(state::failed(&cause)));
         }
     }
 }

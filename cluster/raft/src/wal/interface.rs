@@ -219,7 +219,7 @@ impl WalDone {
         WalDone::Call(Box::new(tell))
     }
 
-    pub(crate) fn tell(self, outcome: io::Result<()>) {
+    pub(crate) fn complete(self, outcome: io::Result<()>) {
         match self {
             WalDone::Nobody => {}
             // If the receiver is gone, its caller was cancelled and needs no answer.

@@ -167,7 +167,7 @@ impl Lab {
     fn loss(&mut self, evidence: Option<Evidence>) -> Option<Loss> {
         let plan = self.plan(1, 9, &[2, 3]).expect("a plan");
         let answers = Answers::from_iter(evidence.map(|it| (VOLUME, it)));
-        judge(&self.state, &plan, &Default::default(), &answers, &self.closed)
+        judge_volumes(&self.state, &plan, &Default::default(), &answers, &self.closed)
             .remove(&VOLUME)
             .expect("is judged")
     }
@@ -332,7 +332,7 @@ fn a_copyset_that_was_rebuilt_after_the_restore_is_judged_as_usual() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(1, 0, &[2, 3, 4]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
+    let loss = judge_volumes(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
         .remove(&VOLUME)
         .flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Lost));
@@ -366,7 +366,7 @@ fn what_was_found_before_a_promotion_says_nothing_of_the_new_voter() {
     lab.leader_reports(2, [2, 3, 4].map(replica).into());
 
     let plan = lab.plan(4, 5, &[2, 3]).expect("a plan");
-    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
+    let loss = judge_volumes(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
         .remove(&VOLUME)
         .flatten();
     assert_eq!(loss.map(|loss| loss.verdict), Some(Verdict::Unknown));
@@ -389,7 +389,8 @@ fn without_a_survivor_all_chunks_are_lost() {
     let plan = lab.plan(4, 0, &[1, 2, 3]).expect("a plan");
     assert_eq!(plan[&COPYSET].restart.start, Start::Empty(ChunkserverId::new(4)));
 
-    let loss = judge(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)[&VOLUME]
+    let loss = judge_volumes(&lab.state, &plan, &Default::default(), &Answers::new(), &lab.closed)
+        [&VOLUME]
         .clone()
         .expect("a loss");
     assert_eq!(loss.verdict, Verdict::Lost);

@@ -123,7 +123,7 @@ impl Authentication {
                     Stage::AwaitsNegotiation => self
                         .negotiate(data)
                         .map_or_else(|it| Stage::HasVerdict(Err(it)), |()| Stage::HasChallenge),
-                    Stage::AwaitsReply => Stage::HasVerdict(self.judge(data, credentials)),
+                    Stage::AwaitsReply => Stage::HasVerdict(self.verify_reply(data, credentials)),
                     _ => Stage::HasVerdict(Err(Failure::Order)),
                 };
                 Ok(Vec::new())
@@ -158,7 +158,7 @@ impl Authentication {
         ensure(has(&lists[LIST_BYTES..], *groups, NO_DH_GROUP), Failure::Group)
     }
 
-    fn judge(&self, message: &[u8], credentials: Credentials<'_>) -> Result<(), Failure> {
+    fn verify_reply(&self, message: &[u8], credentials: Credentials<'_>) -> Result<(), Failure> {
         let Credentials { host_nqn, subsystem_nqn, secret } = credentials;
         let (head, rest) = message.split_first_chunk::<HEAD>().ok_or(Failure::Payload)?;
         let (hash_bytes, challenges_target, dh_bytes) =

@@ -24,7 +24,12 @@ pub(super) struct Failures(BTreeMap<Path, Failure>);
 
 impl Failures {
     /// Returns the pause. `None` during one: all connections to a host fail together.
-    pub(super) fn note(&mut self, path: Path, reason: &str, now: Instant) -> Option<Duration> {
+    pub(super) fn note_failure(
+        &mut self,
+        path: Path,
+        reason: &str,
+        now: Instant,
+    ) -> Option<Duration> {
         if self.pause_left(path, now).is_some() {
             return None;
         }
@@ -68,8 +73,8 @@ mod tests {
 
         for minutes in [10, 20, 40, 80, 160, 160] {
             let pause = Duration::from_mins(minutes);
-            assert_eq!(failures.note(path, "first", now), Some(pause));
-            assert_eq!(failures.note(path, "of another connection", now), None);
+            assert_eq!(failures.note_failure(path, "first", now), Some(pause));
+            assert_eq!(failures.note_failure(path, "of another connection", now), None);
             failures.note_success(path, now);
             assert_eq!(failures.pause_left(path, now), Some(pause));
 
@@ -78,6 +83,6 @@ mod tests {
             failures.note_success(path, now);
             assert_eq!((failures.pause_left(path, now), failures.current(now)), (None, Vec::new()));
         }
-        assert_eq!(failures.note(path, "later", now + PAUSE_MAX), Some(PAUSE_MIN));
+        assert_eq!(failures.note_failure(path, "later", now + PAUSE_MAX), Some(PAUSE_MIN));
     }
 }

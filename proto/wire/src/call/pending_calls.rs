@@ -33,11 +33,11 @@ enum Waiter {
 }
 
 impl Waiter {
-    fn tell(self, reply: Reply) {
+    fn deliver(self, reply: Reply) {
         match self {
             // The caller may be gone.
             Self::Caller(caller) => drop(caller.send(reply)),
-            Self::List(replier) => replier.tell(reply),
+            Self::List(replier) => replier.deliver(reply),
         }
     }
 }
@@ -180,7 +180,7 @@ impl Shared {
     fn answer(&self, request: u64, reply: Reply) {
         let call = self.pending().calls.remove(&request);
         if let Some((waiter, _)) = call {
-            waiter.tell(reply);
+            waiter.deliver(reply);
         }
     }
 
@@ -193,7 +193,7 @@ impl Shared {
             std::mem::take(&mut pending.calls)
         };
         for (waiter, _) in calls.into_values() {
-            waiter.tell(Err(CallError::Lost(why.clone())));
+            waiter.deliver(Err(CallError::Lost(why.clone())));
         }
     }
 }

@@ -83,7 +83,7 @@ pub(super) struct Replier {
 }
 
 impl Replier {
-    pub(super) fn tell(self, reply: Reply) {
+    pub(super) fn deliver(self, reply: Reply) {
         // The task may have ended.
         let _ = self.list.send(Replied { tag: self.tag, reply });
     }

@@ -341,7 +341,7 @@ async fn take_turns(copyset: &Copyset) {
         };
         let Some(order) = orders.of(shared.copyset) else { continue };
         let (now, applied) = (Instant::now(), group.applied().unwrap_or(0));
-        coldness.note(applied, order.after, now);
+        coldness.note_applied(applied, order.after, now);
 
         let status = group.status();
         let leadership =

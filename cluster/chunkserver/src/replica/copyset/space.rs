@@ -1,7 +1,7 @@
 //! Applies the rule of [`spline_types::space`] to each change. This happens before the change is
 //! logged, because every replica must apply a logged entry.
 //!
-//! Called by the copyset. [`judge`] decides by what is known of the tenant and the members; the
+//! Called by the copyset. [`verdict_for`] decides by the facts of the tenant and the members; the
 //! slabs then reserve the slots on this disk. Must not know: who sends a change. Invariants:
 //! `background_never_fills`, `deleting_works`, `bounded`.
 
@@ -78,7 +78,7 @@ enum Verdict {
     Refuse(NoSpaceCause),
 }
 
-fn judge(priority: SpacePriority, facts: Facts) -> Verdict {
+fn verdict_for(priority: SpacePriority, facts: Facts) -> Verdict {
     let refused_from = match priority {
         SpacePriority::Background => Fullness::NearlyFull,
         SpacePriority::Guest => Fullness::Full,
@@ -158,13 +158,13 @@ impl Copyset {
             && need.overwritten > 0
             && priority != SpacePriority::Background
             && self.codes(command.chunk.volume);
-        if is_lent && judge(priority, facts) == Verdict::Admit && self.has_full_member() {
+        if is_lent && verdict_for(priority, facts) == Verdict::Admit && self.has_full_member() {
             return self.admit_overwrite(priority, slots);
         }
         if lasting > 0 {
             facts = self.with_facts_of_disks(facts, priority, lasting);
         }
-        match judge(priority, facts) {
+        match verdict_for(priority, facts) {
             Verdict::Admit if slots == 0 => return Ok(Admission::Whole(None)),
             Verdict::Admit => {}
             Verdict::Wait => return Err(self.as_leader(LATER)),
@@ -538,7 +538,7 @@ mod tests {
             (Facts { tenant: ReserveUsed, ..none }, [tenant; 4]),
             (Facts { lacks_map: true, ..none }, [maps; 4]),
         ] {
-            assert_eq!(SpacePriority::ALL.map(|it| judge(it, facts)), verdicts, "{facts:?}");
+            assert_eq!(SpacePriority::ALL.map(|it| verdict_for(it, facts)), verdicts, "{facts:?}");
         }
     }
 

@@ -261,7 +261,7 @@ impl Cluster {
         let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
         let judge = |state: &MetaState| {
             let is_over = Instant::now() >= give_up_at || !self.awaits_evidence(state);
-            is_over.then(|| self.judge(state, plan, stripes))
+            is_over.then(|| self.judge_volumes(state, plan, stripes))
         };
         loop {
             if let Some(judgement) = self.context.meta_log.read(judge).await? {
@@ -283,10 +283,16 @@ impl Cluster {
         open.iter().any(|volume| !leases.left(volume.id, volume.epoch, now).is_zero())
     }
 
-    fn judge(&self, state: &MetaState, plan: &Plan, stripes: &LostStripes) -> Judgement {
+    fn judge_volumes(&self, state: &MetaState, plan: &Plan, stripes: &LostStripes) -> Judgement {
         let losses = {
             let evidence = self.evidence.lock();
-            salvage_verdicts::judge(state, plan, stripes, &evidence.answers, &evidence.closed)
+            salvage_verdicts::judge_volumes(
+                state,
+                plan,
+                stripes,
+                &evidence.answers,
+                &evidence.closed,
+            )
         };
         let flattens = match state.level() >= Level::SPACE {
             true => salvage_verdicts::doubted_flattens(state, plan),

@@ -100,7 +100,8 @@ pub(crate) async fn meet(
 ) -> Result<(), Refusal> {
     let context = &leadership.context;
     let mirror = at.row(context).await?;
-    let Some((report, peer)) = note(context, &mirror, news).and_then(|it| Some((it, it.side?)))
+    let Some((report, peer)) =
+        note_side_report(context, &mirror, news).and_then(|it| Some((it, it.side?)))
     else {
         return Ok(());
     };
@@ -173,7 +174,11 @@ fn ensure_can_finish(
 }
 
 /// Returns the other side's report, unless that is late: it would begin a split brain again.
-fn note<'a>(context: &Context, mirror: &Mirror, news: &'a News) -> Option<&'a SideReport> {
+fn note_side_report<'a>(
+    context: &Context,
+    mirror: &Mirror,
+    news: &'a News,
+) -> Option<&'a SideReport> {
     let (mut registry, now) = (context.mirrors(), Instant::now());
     registry.of(mirror.id).hear(news.unsent_bytes, news.problem.as_deref(), now);
 

@@ -21,7 +21,7 @@ pub(crate) type HostPair = [IpAddr; 2];
 pub(crate) struct RdmaFailures(BTreeMap<(String, HostPair), Instant>);
 
 impl RdmaFailures {
-    pub(crate) fn note(&mut self, from: IpAddr, to: IpAddr, reason: &str, now: Instant) {
+    pub(crate) fn note_failure(&mut self, from: IpAddr, to: IpAddr, reason: &str, now: Instant) {
         let reason = reason.chars().filter(|it| !it.is_control()).take(REASON_MAX).collect();
         let key = (reason, [from.min(to), from.max(to)]);
         if !self.0.contains_key(&key) {

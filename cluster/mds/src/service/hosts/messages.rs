@@ -86,7 +86,7 @@ pub(super) fn note_sightings(reports: &mut Reports, asked: &pb::FollowPolicyRequ
     }
     for failure in asked.rdma_failures.iter().take(FAILURES_MAX) {
         if let (Ok(from), Ok(to)) = (failure.from.parse(), failure.to.parse()) {
-            reports.rdma.note(from, to, &failure.reason, now);
+            reports.rdma.note_failure(from, to, &failure.reason, now);
         }
     }
     for old in asked.old.iter().take(SIGHTINGS_MAX) {

@@ -22,7 +22,7 @@ impl Ranking {
         Self { host, times: FnvHashMap::default() }
     }
 
-    pub(super) fn note(&mut self, peer: HostId, bytes: usize, took: Duration) {
+    pub(super) fn note_append(&mut self, peer: HostId, bytes: usize, took: Duration) {
         if (1..=SAMPLE_BYTES_MAX).contains(&bytes) {
             let time = self.times.entry(peer).or_insert(took);
             *time = (*time * (SMOOTHING - 1) + took) / SMOOTHING;
@@ -61,16 +61,16 @@ mod tests {
     #[test]
     fn only_a_lasting_difference_of_small_appends_changes_the_order() {
         let (mut ranking, next, last) = (Ranking::new(HostId(1)), HostId(2), HostId(3));
-        [next, last].into_iter().for_each(|peer| ranking.note(peer, 4096, MS));
+        [next, last].into_iter().for_each(|peer| ranking.note_append(peer, 4096, MS));
 
-        ranking.note(next, 4096, 5 * MS);
-        ranking.note(next, 1 << 20, 500 * MS);
+        ranking.note_append(next, 4096, 5 * MS);
+        ranking.note_append(next, 1 << 20, 500 * MS);
         assert_eq!(ranking.first_of(next, last), next);
 
-        (0..SMOOTHING).for_each(|_| ranking.note(next, 4096, 2 * MS));
+        (0..SMOOTHING).for_each(|_| ranking.note_append(next, 4096, 2 * MS));
         assert_eq!(ranking.first_of(next, last), last);
 
-        (0..SMOOTHING).for_each(|_| ranking.note(next, 4096, MS));
+        (0..SMOOTHING).for_each(|_| ranking.note_append(next, 4096, MS));
         assert_eq!(ranking.first_of(next, last), next);
     }
 }

@@ -43,14 +43,14 @@ pub(in crate::file_system) async fn answer(
             () = reply.closed() => return,
         },
         question => shared.update_quietly(|engine| {
-            let finding = look(engine, question);
+            let finding = answer_question(engine, question);
             finding.map_err(|error| errno_of(engine, error))
         }),
     };
     drop(reply.send(finding));
 }
 
-fn look(engine: &Engine, question: Question) -> Result<Finding, Error> {
+fn answer_question(engine: &Engine, question: Question) -> Result<Finding, Error> {
     let mut tree = engine.tree();
     let (value, ancestors) = match question {
         Question::Query(query) => (tree.query(MountId::default(), &query)?, Ancestors::default()),

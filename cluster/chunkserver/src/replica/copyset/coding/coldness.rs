@@ -26,7 +26,7 @@ pub(super) struct Coldness {
 
 impl Coldness {
     /// Notes the applied index. Data is cold `after` this time, if it is coded at all.
-    pub(super) fn note(&mut self, applied: u64, after: Option<Duration>, now: Instant) {
+    pub(super) fn note_applied(&mut self, applied: u64, after: Option<Duration>, now: Instant) {
         let sample = Sample { at: now, applied };
         if self.last_change.is_none_or(|last| last.applied != applied) {
             self.last_change = Some(sample);
@@ -62,7 +62,7 @@ mod tests {
         let mut coldness = Coldness::default();
         for second in 0..1000 {
             let now = start + Duration::from_secs(second);
-            coldness.note(second, Some(after), now);
+            coldness.note_applied(second, Some(after), now);
             assert_eq!(coldness.index(after, now), second.checked_sub(160).map(|it| it / 10 * 10));
             assert!(coldness.samples.len() <= SAMPLES as usize + 2);
         }

@@ -50,7 +50,7 @@ impl Shard {
         assert!(store.claim_slots().expect("claims"), "the index can not be read");
         disk.slabs.serve(true);
 
-        store.follow(&orders()).await;
+        store.apply_orders(&orders()).await;
         assert!(store.held().iter().all(|it| !it.is_lost), "the shard is lost");
         Self { store, disk, _io: io }
     }
@@ -145,7 +145,7 @@ fn the_slots_of_a_failed_put_come_back_without_a_further_change() {
         assert!(shard.store.serve(request, vec![1; SLOT_BYTES as usize].into()).await.is_err());
         assert_eq!(shard.disk.slabs.usage().used, SLOT_BYTES, "the index may name the slot");
 
-        shard.store.follow(&orders()).await;
+        shard.store.apply_orders(&orders()).await;
         until("a free slot", async || shard.has(&Fragments::new()).await).await;
     };
     device.run(empty, |dir| runtime().block_on(check(dir)));
