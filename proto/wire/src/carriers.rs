@@ -39,6 +39,8 @@ const SETUP_LIMIT: Duration = Duration::from_secs(45);
 /// The pause after an attempt that has proved nothing, as if the server is busy. It doubles.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(64);
+/// So many such attempts in a row, which take a minute, count as a failure of the carrier.
+const BROKEN_ATTEMPTS_MAX: u32 = 7;
 
 /// The carriers that a caller may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,13 +90,17 @@ impl Replacement {
     /// Tries whenever the carrier may be used, for as long as the connection `is_wanted`.
     pub async fn make(self, is_wanted: impl Fn() -> bool) -> Option<Connection> {
         let mut pause = RETRY_MIN;
+        let mut broken_in_a_row = 0;
         loop {
             choice::usable(self.path).await;
             if !is_wanted() {
                 return None;
             }
 
-            match self.attempt().await {
+            let outcome = self.attempt().await;
+            let is_broken = matches!(outcome, Err(CarrierError::Wire(_)));
+            broken_in_a_row = if is_broken { broken_in_a_row + 1 } else { 0 };
+            match outcome {
                 Ok(connection) => {
                     choice::note_success(self.path);
                     let (carrier, peer) = (self.path.carrier.name(), self.server.addr);
@@ -103,7 +109,7 @@ impl Replacement {
                 }
                 Err(CarrierError::Failed(reason)) => choice::note_failure(self.path, &reason),
                 // The first connection has lived all the time, so the status must say why it stays.
-                Err(CarrierError::Wire(error)) if pause == RETRY_MAX => {
+                Err(error) if broken_in_a_row >= BROKEN_ATTEMPTS_MAX => {
                     choice::note_failure(self.path, &format!("each attempt fails: {error}"));
                 }
                 Err(error) => {
