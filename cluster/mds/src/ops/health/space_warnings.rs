@@ -7,6 +7,7 @@ use super::copyset_survey::{Health, Survey, Trouble};
 use super::phrases::{are, have, names};
 use super::space_phrases::{holds, remedy};
 use crate::condition::{Condition, Kind, Writes};
+use spline_metadata::record::is_majority;
 use spline_scheduler::disk_space::Holders;
 use spline_types::ordered::set_of;
 use spline_types::space::{BACKGROUND_PERCENT, Fill};
@@ -94,12 +95,15 @@ pub(super) fn warn_of_no_room(condition: &mut Condition, scene: &Scene, survey: 
             health.troubles.iter().any(|it| it.1 == Trouble::NoRoom && replaced.contains(&it.0))
         };
         // The old data may be the second copy, so nothing replaces it without a quorum.
-        let outlook = if survey.count(|health| waits(health) && health.waits) > 0 {
-            "and guests wait, because too few other members are up: bring those back, or delete \
-             volumes of other copysets on these disks"
-        } else {
-            "so these replicas are replaced one at a time, while their other members are a \
-             quorum: keep the other chunkservers running"
+        let lacks_quorum = |it: &Health| waits(it) && !is_majority(it.living, it.members.len());
+        let outlook = match survey.count(lacks_quorum) {
+            0 => "so these replicas are replaced one at a time, while their other members are a \
+                  quorum: keep the other chunkservers running"
+                .to_owned(),
+            count => format!(
+                "and guests wait in {count}, because too few other members are up: bring those \
+                 back, or delete volumes of other copysets on these disks"
+            ),
         };
         let text = format!(
             "{} no room to catch up beside the old data in {} copysets, {outlook}",

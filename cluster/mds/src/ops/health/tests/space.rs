@@ -96,7 +96,7 @@ fn no_replacement_is_promised_without_a_quorum_of_other_members() {
     third.replicas[0].transfer = TransferSpace { held: 0, awaited: 60 * MIB, never_fits: true };
     lab.hear(1, first, later);
     lab.hear(3, third, later);
-    lab.says(later, "in 1 copysets, and guests wait, because too few other members are up");
+    lab.says(later, "in 1 copysets, and guests wait in 1, because too few other members are up");
 }
 
 #[test]
