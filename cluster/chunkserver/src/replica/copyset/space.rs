@@ -267,7 +267,9 @@ impl Copyset {
                     self.admit_soon(&piece, payload.len(), held_bytes, priority).await?
                 } else {
                     let is_overwrite = store.missing(&piece, now).overwritten > 0;
-                    let wait = if is_overwrite { PIECE_WAIT } else { Duration::ZERO };
+                    let waiter = self.server.space_waiters.enter_begun(held_bytes as u32);
+                    let wait =
+                        if is_overwrite && waiter.is_some() { PIECE_WAIT } else { Duration::ZERO };
                     self.admit_within(wait, &piece, payload.len(), priority).await?
                 };
                 self.fill_edges(&piece).await?;
