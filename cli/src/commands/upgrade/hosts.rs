@@ -109,7 +109,7 @@ impl Host {
     /// Asks again what it runs.
     pub(super) async fn refresh(&mut self) -> anyhow::Result<()> {
         (self.installed, self.services) =
-            self.service_states().await.with_context(|| self.name.clone())?;
+            self.build_and_services().await.with_context(|| self.name.clone())?;
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Host {
         if service == Service::Agent {
             let is_back = until(AGENT_LIMIT_S, async || {
                 let has_restarted =
-                    self.service_states().await?.1.contains(&(service, State::Current));
+                    self.build_and_services().await?.1.contains(&(service, State::Current));
                 has_restarted.then_some(()).context("see there: journalctl --unit spline-agent")
             });
             is_back.await?;
@@ -148,7 +148,7 @@ impl Host {
         Ok(())
     }
 
-    async fn service_states(&self) -> anyhow::Result<(String, Vec<(Service, State)>)> {
+    async fn build_and_services(&self) -> anyhow::Result<(String, Vec<(Service, State)>)> {
         let found = match &self.way {
             Way::Direct(here) => return Ok((here.build().await?, here.services().await?)),
             Way::Agent(agent) => agent.services().await?,

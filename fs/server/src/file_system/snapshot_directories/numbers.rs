@@ -54,7 +54,7 @@ impl OldInode {
     }
 
     /// What a name in this directory leads to. `found` is the snapshot's inode of that name.
-    pub(super) fn child(self, name: &[u8], found: &Attributes) -> Node {
+    pub(super) fn resolve_name(self, name: &[u8], found: &Attributes) -> Node {
         let depth = match name {
             b"." => self.depth,
             b".." if self.is_top() => return Node::Index(self.ino),
@@ -100,7 +100,7 @@ mod tests {
         for (node, number) in [
             (Node::Index(Ino::ROOT), 0x8000_0000_0000_0001),
             (Node::Old(top), 0x8000_0600_0001_0000),
-            (top.child(b"file", &file), 0x8000_07e0_0001_0001),
+            (top.resolve_name(b"file", &file), 0x8000_07e0_0001_0001),
             (Node::Old(last), 0xf3c6_ea1f_ffff_ffff),
         ] {
             assert_eq!((node.number(), Node::of(Ino(number))), (Some(Ino(number)), Some(node)));

@@ -345,7 +345,7 @@ impl Queries {
             _ => Vec::new(),
         };
         for ((name, ino), attributes) in named.into_iter().zip(found) {
-            let inode = match old.child(name, &attributes) {
+            let inode = match old.resolve_name(name, &attributes) {
                 Node::Index(directory) => self.index(directory)?,
                 Node::Old(top) if top.is_top() => self.show_top(era, top.ino).await?,
                 node => {
