@@ -12,9 +12,9 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Variables that are passed on: for logging, and to find programs and libraries.
-const PASSED_ON: [&str; 5] =
-    ["PATH", "LD_LIBRARY_PATH", "SPLINE_LOG", "RUST_LOG", "RUST_BACKTRACE"];
+/// Variables that are passed on: for logging, to find programs and libraries, and for tests.
+const PASSED_ON: [&str; 6] =
+    ["PATH", "LD_LIBRARY_PATH", "SPLINE_LOG", "RUST_LOG", "RUST_BACKTRACE", "SPLINE_TEST_LOAN_MS"];
 /// Resource limits that could end or starve a process, and their new values; `None`: no limit. If
 /// this user may not raise a limit that far, it is raised as far as allowed.
 const LIMITS: [(Resource, Option<u64>); 6] = [

@@ -26,6 +26,8 @@ use site::Disks;
 use spline_harness::rounds::{seed, soak_time};
 use std::time::{Duration, Instant};
 
+const EXTRA_TIME: Duration = Duration::from_mins(6);
+
 fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
     let seed = seed()?;
     println!("SPLINE_SEED={seed}");
@@ -33,7 +35,11 @@ fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
 
     let begun = Instant::now();
     let mut checked = || {
-        while begun.elapsed() < time {
+        // A short run may draw no step that reads coded data.
+        let limit = |operator: &steps::Operator| {
+            if operator.has_read_coded_data() { time } else { time + EXTRA_TIME }
+        };
+        while begun.elapsed() < limit(&operator) {
             operator.step()?;
         }
         operator.check_all()

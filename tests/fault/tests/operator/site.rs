@@ -6,8 +6,9 @@ use serde_json::Value;
 use spline_fault::operator::{insist, list};
 use spline_harness::cluster::nvme::Portal;
 use spline_harness::sites::SiteWorker;
-use spline_harness::{Cluster, Host, Process, binaries};
+use spline_harness::{Cluster, Host, Process, binaries, metrics, ports};
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -22,6 +23,7 @@ const FAULTS: [i32; 3] = [2, 101, 124];
 
 pub(crate) struct Site {
     pub(crate) hosts: Vec<Host>,
+    gateway_metrics: Vec<SocketAddr>,
     /// In front of the first host's gateway.
     pub(crate) portal: Portal,
     pub(crate) file_servers: [Process; 2],
@@ -71,18 +73,26 @@ impl Site {
         )?;
 
         let mut hosts = Vec::new();
-        for name in ["first", "second"] {
+        let gateway_metrics = ports::free(2)?;
+        for (name, metrics) in ["first", "second"].into_iter().zip(&gateway_metrics) {
             let keys = cluster.dir().join(name).join("keys");
             fs::create_dir_all(&keys)?;
-            hosts.push(Host::of(&cluster, name, &format!("key_dir = {keys:?}\n"))?);
+            let config = format!("key_dir = {keys:?}\nmetrics_listen = \"{metrics}\"\n");
+            hosts.push(Host::of(&cluster, name, &config)?);
         }
         let portal = cluster.start_portal("portal", &hosts[0].socket)?;
         let file_servers =
             [cluster.start_file_server()?.process, cluster.start_file_server()?.process];
 
-        let site = Self { hosts, portal, file_servers, worker, cluster };
+        let site = Self { hosts, gateway_metrics, portal, file_servers, worker, cluster };
         (0..site.hosts.len()).try_for_each(|host| site.copy_key("main", host))?;
         Ok(site)
+    }
+
+    /// Whether a gateway has a guest's queue now.
+    pub(crate) fn has_lent_queue(&self) -> bool {
+        let borrowed = |page: &SocketAddr| metrics::sum(*page, "spline_gateway_borrowed_queues");
+        self.gateway_metrics.iter().any(|page| borrowed(page).is_ok_and(|count| count > 0.0))
     }
 
     pub(crate) fn copy_key(&self, name: &str, host: usize) -> anyhow::Result<()> {

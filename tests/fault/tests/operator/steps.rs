@@ -1,6 +1,7 @@
 //! What the operator does.
 
 mod coding;
+mod loans;
 mod processes;
 mod space;
 mod tenant;
@@ -11,6 +12,7 @@ use crate::model::{Content, Disk, Done, Model, owner_of};
 use crate::site::{Disks, ROOMY, Said, Site};
 use crate::standby::{FORBIDDEN, MIRROR, Standby};
 use anyhow::{Context, bail, ensure};
+use loans::Loans;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
@@ -73,6 +75,7 @@ pub(crate) struct Operator {
     space: Space,
     /// Those that chunkservers had counted when they were killed.
     earlier_coded_reads: u64,
+    loans: Loans,
     random: StdRng,
     /// Makes the names of snapshots and keys.
     count: u64,
@@ -97,6 +100,7 @@ impl Operator {
             model,
             space,
             earlier_coded_reads: 0,
+            loans: Loans::default(),
             random,
             count,
             token,
@@ -111,6 +115,7 @@ impl Operator {
         self.change_fill()?;
         self.resume_coding()?;
         step(self)?;
+        self.loans.sample(&self.guests, &self.site);
         self.guests.iter_mut().try_for_each(Guest::ensure_writes)
     }
 
@@ -120,11 +125,11 @@ impl Operator {
     }
 
     pub(crate) fn summary(&self) -> String {
-        let Self { count, story, space, successes, .. } = self;
+        let Self { count, story, space, loans, successes, .. } = self;
         let (checked, coded_reads) = (CHECKED.load(SeqCst), self.coded_reads());
         format!(
             "steps={count} commands={} {space} checked={checked} coded_reads={coded_reads} \
-             succeeded={successes:?}",
+             {loans:?} succeeded={successes:?}",
             story.len()
         )
     }
@@ -149,6 +154,7 @@ impl Operator {
         for (snapshot, content) in self.model.snapshots.clone() {
             self.verify(&self.full_name(&snapshot)?, content)?;
         }
+        self.loans.ensure_some()?;
         self.ensure_coded_reads()
     }
 

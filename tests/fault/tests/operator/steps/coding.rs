@@ -24,10 +24,15 @@ impl Operator {
         self.earlier_coded_reads + self.site.cluster.metric_of_all(READS) as u64
     }
 
+    /// Whether enough of its reads were of coded data. True on disks that do not code.
+    pub(crate) fn has_read_coded_data(&self) -> bool {
+        !self.space.disks.are_coded()
+            || self.coded_reads() * 1000 > CHECKED.load(SeqCst) * CODED_PERMILLE_MIN
+    }
+
     pub(super) fn ensure_coded_reads(&self) -> anyhow::Result<()> {
-        let is_enough = || self.coded_reads() * 1000 > CHECKED.load(SeqCst) * CODED_PERMILLE_MIN;
         ensure!(
-            !self.space.disks.are_coded() || is_enough(),
+            self.has_read_coded_data(),
             "hardly any coded data was read, so the run proves little: {}",
             self.summary()
         );
