@@ -334,7 +334,7 @@ mod soak {
     #[test]
     fn volumes_survive_rollbacks_flattens_backups_and_restored_metadata() {
         reach_with(
-            [440, 425, 435, 421, 415],
+            [440, 425, 435, 421, 415, 447, 417, 453, 445],
             &["step.RollBack", "step.Flatten", "step.BackUp", "step.RestoreMetadata"],
         );
     }
