@@ -39,7 +39,7 @@ const SETUP_LIMIT: Duration = Duration::from_secs(45);
 /// The pause after an attempt that has proved nothing, as if the server is busy. It doubles.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(64);
-/// So many such attempts in a row, which take a minute, count as a failure of the carrier.
+/// So many such attempts in a row, which take a minute or more, count as a failure.
 const BROKEN_ATTEMPTS_MAX: u32 = 7;
 
 /// The carriers that a caller may use.
@@ -116,10 +116,12 @@ impl Replacement {
                     tracing::debug!(peer = %self.server.addr, %error, "TCP stays for now")
                 }
             }
-            pause = match timeout(pause, choice::changed()).await {
-                Ok(()) => RETRY_MIN,
-                Err(_) => RETRY_MAX.min(2 * pause),
-            };
+            if timeout(pause, choice::changed()).await.is_ok() {
+                pause = RETRY_MIN;
+                broken_in_a_row = 0;
+            } else {
+                pause = RETRY_MAX.min(2 * pause);
+            }
         }
     }
 
