@@ -9,6 +9,7 @@
 
 mod cleaner;
 mod cold_reads;
+mod commit_wait;
 mod committer;
 mod connection;
 mod downloads;

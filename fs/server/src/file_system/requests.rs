@@ -4,6 +4,7 @@
 //! changes, which the mount can replay (`shared_is_durable`, `change_once`).
 
 use super::cold_reads;
+use super::commit_wait::Executed;
 use super::engine::Engine;
 use super::snapshot_changes;
 use super::tiering::TierError;
@@ -262,20 +263,27 @@ impl Execution<'_> {
         *is_space_low = effects.is_space_low;
         status.changes += 1;
 
-        // Other mounts may have filled the quota.
-        let is_shared = mounts.shared_batch(mount, &touched) > store.durable_batch()
-            || stored.result == Err(Errno::QuotaExceeded);
-        let waits = is_shared || effects.needs_commit || request.is_synchronous;
-        // Replays of several mounts might not fit in another order, or not be committed.
-        let waits = waits || effects.is_space_low || store.io().refusal().is_some();
-        let waits = match (&request.change, &stored.result) {
-            (Change::Map(map), Ok(_)) => {
-                store.pool.note_map(map.span.length);
-                waits || store.pool.has_much_unwritten()
-            }
-            _ => waits,
+        let mut adds_to_backlog = false;
+        if let (Change::Map(map), Ok(_)) = (&request.change, &stored.result) {
+            store.pool.note_map(map.span.length);
+            adds_to_backlog = store.pool.has_much_unwritten();
+        }
+        let executed = Executed {
+            refusal: stored.result.as_ref().err().copied(),
+            touches_shared: mounts.shared_batch(mount, &touched) > store.durable_batch(),
+            needs_commit: effects.needs_commit,
+            is_synchronous: request.is_synchronous,
+            is_space_low: effects.is_space_low,
+            is_volume_refusing: store.io().refusal().is_some(),
+            adds_to_backlog,
         };
-        let batch = if waits { store.open_batch() } else { store.durable_batch() };
+        let batch = match executed.reason_to_wait() {
+            Some(reason) => {
+                tracing::debug!(?reason, "an answer waits for its commit");
+                store.open_batch()
+            }
+            None => store.durable_batch(),
+        };
         if stored.result.is_ok() {
             mounts.mark(mount, &touched, store.open_batch());
             // An orphan may have got a name, and have been opened, since the cleaner's question.
