@@ -36,6 +36,11 @@ impl Shadow {
             {
                 debug_assert!(old.epoch <= new.epoch, "an epoch fell: volume={id} {command:?}");
             }
+            if let Key::Mirror(id) = *key
+                && let Some((old, new)) = before.mirrors().get(id).zip(state.mirrors().get(id))
+            {
+                debug_assert!(old.generation <= new.generation, "a generation fell: {command:?}");
+            }
         }
 
         let repeated = before.apply(command);

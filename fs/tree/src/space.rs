@@ -33,6 +33,10 @@ impl Runs {
 
     /// Adds `span`, and merges it with its neighbours.
     pub(crate) fn add(self, tx: &mut Transaction, span: Span) -> Result<()> {
+        // `tree_is_whole`: a block has one owner. A release leaves this scan to the checker.
+        let has_two_owners = cfg!(debug_assertions) && self.other().overlaps(tx, span);
+        ensure(!has_two_owners, Malformed("run"))?;
+
         let near: Vec<_> = self.scan(tx, span.address).take(2).collect::<Result<_>>()?;
         if self == Self::Retired {
             tx.effects.retired.push(span);
@@ -57,6 +61,18 @@ impl Runs {
 
     fn containing(self, tx: &Transaction, address: u64) -> Result<Option<Span>> {
         Ok(self.scan(tx, address + 1).next().transpose()?.filter(|run| run.address <= address))
+    }
+
+    /// False if the rows cannot be read.
+    fn overlaps(self, tx: &Transaction, span: Span) -> bool {
+        matches!(self.scan(tx, span.address + 1).next(), Some(Ok(run)) if run.address < span.end())
+    }
+
+    fn other(self) -> Self {
+        match self {
+            Self::Free => Self::Retired,
+            Self::Retired => Self::Free,
+        }
     }
 
     fn id(self, end: u64) -> RowId<'static> {

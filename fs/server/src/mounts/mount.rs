@@ -214,7 +214,7 @@ impl Mount {
             *batch <= durable && !invalidations.iter().any(|id| is_pending(*id))
         };
         while let Some(held) = self.held.pop_front_if(|held| is_due(held)) {
-            self.deliver(held);
+            self.deliver(held, durable);
         }
         if !self.held.front().is_some_and(|first| first.conditions.order.has_waited_long(now)) {
             return 0;
@@ -223,7 +223,7 @@ impl Mount {
         let (mut earlier, mut overtakes) = (EarlierAnswers::default(), 0);
         for held in std::mem::take(&mut self.held) {
             if is_due(&held) && earlier.may_be_overtaken_by(&held.conditions.order, durable) {
-                self.deliver(held);
+                self.deliver(held, durable);
                 overtakes += 1;
             } else {
                 earlier.add(&held.conditions.order);
@@ -233,7 +233,9 @@ impl Mount {
         overtakes
     }
 
-    fn deliver(&self, Held { outgoing, permit, .. }: Held) {
+    fn deliver(&self, Held { conditions, outgoing, permit }: Held, durable: BatchNumber) {
+        debug_assert!(conditions.batch <= durable, "an answer precedes its batch");
+
         match (outgoing, &self.connection) {
             (Some(Outgoing::Message(message)), _) => self.send(&message),
             (Some(Outgoing::Deferred(answer)), Some(connection)) => {
