@@ -1,12 +1,12 @@
-//! The changes that wait for space on this server. Each volume has at most one, so that all have
-//! the same chance to get the next free slot.
+//! The changes that wait for space on this server. Each volume has at most one that has not
+//! begun, so that all have the same chance to get the next free slot.
 
 use spline_types::VolumeId;
 use spline_types::lock::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The bytes of all waiters. They count among those of all requests, as reads do.
+/// The bytes of all changes that have not begun. They count among those of all requests.
 const BYTES_MAX: u32 = 32 << 20;
 /// A shorter change counts as so many bytes, which bounds their number.
 const BYTES_MIN: u32 = 128 << 10;
