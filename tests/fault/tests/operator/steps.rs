@@ -136,6 +136,9 @@ impl Operator {
 
     /// Reads every volume and snapshot, and then what is in the trash.
     pub(crate) fn check_all(&mut self) -> anyhow::Result<()> {
+        self.loans.ensure_some()?;
+        self.ensure_coded_reads()?;
+
         self.check_way_out()?;
         while !self.guests.is_empty() {
             self.stop_guest()?;
@@ -154,8 +157,7 @@ impl Operator {
         for (snapshot, content) in self.model.snapshots.clone() {
             self.verify(&self.full_name(&snapshot)?, content)?;
         }
-        self.loans.ensure_some()?;
-        self.ensure_coded_reads()
+        Ok(())
     }
 
     fn verify(&mut self, name: &str, content: Content) -> anyhow::Result<()> {

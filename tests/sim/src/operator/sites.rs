@@ -122,7 +122,13 @@ pub(crate) async fn run(
             fail_line(clusters).await;
         }
     };
-    tokio::join!(steps, line);
+    let carriers = async {
+        while clusters[0].plan.has_rdma && !is_calm() {
+            tokio::time::sleep(up_to(clusters[0].plan.step_pause_max)).await;
+            super::rdma::switch(&operator.sites[one_of(&[0, 1])].calls).await;
+        }
+    };
+    tokio::join!(steps, line, carriers);
 
     trace::event("final checks");
     operator.catch_up().await;
