@@ -54,7 +54,7 @@ impl Lab {
         self.state.apply(&command).expect("registered");
     }
 
-    fn create_copysets(&mut self, members: &[[u32; 3]]) {
+    fn create_copysets<const N: usize>(&mut self, members: &[[u32; N]]) {
         let copysets = members.iter().map(|it| Members(it.map(id).to_vec())).collect();
         self.state.apply(&Command::CreateCopysets { copysets }).expect("created");
     }

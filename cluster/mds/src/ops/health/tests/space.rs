@@ -101,16 +101,18 @@ fn no_replacement_is_promised_without_a_quorum_of_other_members() {
 
 #[test]
 fn an_election_is_not_blamed_on_members_that_are_up() {
-    let mut lab = lab();
+    let mut lab = Lab::empty(&["a", "b", "c", "d", "e"]);
+    lab.create_copysets(&[[1, 2, 3, 4, 5]]);
     let start = lab.start;
     hear_stale(&mut lab, disk(3, 100), start);
 
+    // The leader has died, and three of the five members can elect the next one.
     let (now, mut third) = (start + DOWN_AFTER, disk(3, 100));
     third.replicas[0].transfer = TransferSpace { held: 0, awaited: 60 * MIB, never_fits: true };
-    lab.hear(1, disk(1, 60), start);
-    lab.hear(1, disk(1, 60), now);
-    lab.hear(2, disk(2, 60), now);
     lab.hear(3, third, now);
+    for number in [2, 4, 5] {
+        lab.hear(number, disk(number, 60), now);
+    }
 
     assert!(Survey::of(&lab.scene(now)).copysets[0].waits);
     lab.says(now, "so these replicas are replaced one at a time");
