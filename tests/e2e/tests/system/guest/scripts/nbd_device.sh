@@ -11,8 +11,19 @@ file_roots = ["/run/images"]
 # The gateway is on the way of the data, as for a volume of the cluster.
 lend_files = false
 CONFIG
+# The status of a process that SIGKILL has ended.
+killed=137
 gateway() {
-	spline-gateway --config /run/gateway.toml >>/run/gateway.log 2>&1 &
+	{
+		spline-gateway --config /run/gateway.toml >>/run/gateway.log 2>&1 ||
+			[ $? = $killed ] || { tail /run/gateway.log; echo "failed: the gateway has ended"; }
+	} &
+	gateway=$!
+}
+# A new gateway refuses to start while the killed one still has the socket.
+kill_gateway() {
+	kill -9 "$(pgrep spline-gateway)"
+	wait $gateway
 }
 fails() {
 	if "$@" >/run/said 2>&1; then
@@ -48,12 +59,12 @@ while read -r word rest; do
 		echo "killed nebd"
 		;;
 	gateway)
-		kill -9 "$(pgrep spline-gateway)"
+		kill_gateway
 		gateway
 		echo "killed gateway"
 		;;
 	away)
-		kill -9 "$(pgrep spline-gateway)"
+		kill_gateway
 		echo "away"
 		;;
 	back)
