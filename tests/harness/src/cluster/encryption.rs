@@ -69,7 +69,9 @@ impl Cluster {
             copysets: Some(2),
             chunkservers: Some(6),
             lease: "3s",
-            mds_config: "initial_chunkservers = 6\ntrash_time = \"1d\"\n",
+            // Without `local_tls`, a certificate would give all disks one named host, and such a
+            // cluster refuses to turn coding on again.
+            mds_config: "initial_chunkservers = 6\nlocal_tls = true\ntrash_time = \"1d\"\n",
             chunkserver_config,
             ..Shape::default()
         };

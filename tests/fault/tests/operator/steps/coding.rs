@@ -10,14 +10,14 @@ pub(super) const TURN_ON: &str = "pool set default --code 4+2 --code-after 1s";
 pub(super) const READS: &str = "spline_chunkserver_coded_reads_total";
 /// The chance of a step to begin by turning coding on, so that it is never off for long.
 const RESUME_CHANCE: f64 = 0.15;
-/// The fewest coded reads for 1000 checked blocks. Long runs have only about 12.
-const CODED_PERMILLE_MIN: u64 = 5;
+/// The fewest coded reads for 100 checked blocks. Far below the usual, because runs differ.
+const CODED_PERCENT_MIN: u64 = 2;
 
 impl Operator {
-    /// Called before each step.
+    /// Called before each step. A refusal fails the run, which would go on without coded data.
     pub(super) fn resume_coding(&mut self) -> anyhow::Result<()> {
         let resumes = self.space.disks.are_coded() && self.random.random_bool(RESUME_CHANCE);
-        if resumes { self.attempt(TURN_ON) } else { Ok(()) }
+        if resumes { self.must(0, TURN_ON) } else { Ok(()) }
     }
 
     pub(super) fn coded_reads(&self) -> u64 {
@@ -27,7 +27,7 @@ impl Operator {
     /// Whether enough of its reads were of coded data. True on disks that do not code.
     pub(crate) fn has_read_coded_data(&self) -> bool {
         !self.space.disks.are_coded()
-            || self.coded_reads() * 1000 > CHECKED.load(SeqCst) * CODED_PERMILLE_MIN
+            || self.coded_reads() * 100 > CHECKED.load(SeqCst) * CODED_PERCENT_MIN
     }
 
     pub(super) fn ensure_coded_reads(&self) -> anyhow::Result<()> {
