@@ -193,6 +193,8 @@ pub struct CodingReport {
     pub damaged_stripes: u64,
     /// Why its work has been failing for a while; empty if it has not.
     pub trouble: String,
+    /// It has yet to apply committed entries, so its counts and its usage may lack stripes.
+    pub is_behind: bool,
 }
 
 #[cfg(test)]

@@ -316,8 +316,13 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
             report.members = ids(status.voters);
             report.learners = ids(status.learners);
         }
+
+        // A leader that restarts keeps its term. Asked before counting, because applying goes on.
+        let has_applied_own_entry = status.applied.is_some_and(|last| last.term == status.term);
+        let is_behind = !(has_applied_own_entry && copyset.is_replayed());
         let stored = shared.store.stored_bytes();
-        (report.coding, report.snapshot_bytes) = (copyset.coding_report(&stored), stored.snapshots);
+        report.coding = copyset.coding_report(&stored, is_behind);
+        report.snapshot_bytes = stored.snapshots;
         report.usage = Usage { coded: stored.coded, ..Usage::whole(stored.volumes) };
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());
         report.copied = copyset.group().copied_bytes();

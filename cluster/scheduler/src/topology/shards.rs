@@ -79,9 +79,14 @@ impl Topology {
         self.shards.copysets.get(&copyset)
     }
 
+    /// That report, if its leader is up and has counted all stripes.
+    fn current_coding(&self, copyset: CopysetId, now: Instant) -> Option<&CodingReport> {
+        self.coding(copyset).filter(|it| !it.is_behind && self.leader(copyset, now).is_some())
+    }
+
     /// Whether a copyset has stripes, or is not known to have none.
     pub fn may_have_stripes(&self, copyset: CopysetId, row: &Copyset, now: Instant) -> bool {
-        let report = self.coding(copyset).filter(|_| self.leader(copyset, now).is_some());
+        let report = self.current_coding(copyset, now);
         row.shards.table.shards.is_some() && report.is_none_or(|report| report.stripes > 0)
     }
 
@@ -97,7 +102,7 @@ impl Topology {
 
     /// The volumes with coded data in a copyset; `None` unless its present leader has told them.
     pub fn coded_volumes(&self, copyset: CopysetId, now: Instant) -> Option<Vec<VolumeId>> {
-        let is_known = self.leader(copyset, now).is_some() && self.knows_usage(copyset);
+        let is_known = self.current_coding(copyset, now).is_some() && self.knows_usage(copyset);
         is_known.then(|| self.coded_in(copyset).iter().map(|(volume, _)| *volume).collect())
     }
 

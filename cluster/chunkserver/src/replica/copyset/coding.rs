@@ -160,7 +160,11 @@ impl Copyset {
     }
 
     /// What a leader reports; `None` if the copyset never had shards.
-    pub(crate) fn coding_report(&self, stored: &StoredBytes) -> Option<CodingReport> {
+    pub(crate) fn coding_report(
+        &self,
+        stored: &StoredBytes,
+        is_behind: bool,
+    ) -> Option<CodingReport> {
         let logged = Some(self.fence().coding.clone()).filter(|it| !it.is_unused())?;
         let is_settled = self.synced_by_all() >= logged.table_index();
         let state = self.coding.state.lock();
@@ -173,6 +177,7 @@ impl Copyset {
             incomplete: state.incomplete.clone(),
             damaged_stripes: state.damaged_stripes,
             trouble: state.trouble.clone(),
+            is_behind,
         })
     }
 

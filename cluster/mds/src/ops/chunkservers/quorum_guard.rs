@@ -98,6 +98,10 @@ mod tests {
 
     /// Whether a copyset with shards on chunkservers 1 to 6 needs the last, which is down.
     fn needs_sixth(incomplete: &[u32], also_down: &[u32], stripes: u64) -> bool {
+        needs_sixth_after(incomplete, also_down, &CodingReport { stripes, ..Default::default() })
+    }
+
+    fn needs_sixth_after(incomplete: &[u32], also_down: &[u32], told: &CodingReport) -> bool {
         let (id, copyset) = (ChunkserverId::new, CopysetId::new(1));
         let shard = |number| ShardId { chunkserver: id(number), number: 1 };
         let table = ShardTable { version: 1, shards: Some([1, 2, 3, 4, 5, 6].map(shard)) };
@@ -123,7 +127,7 @@ mod tests {
         let is_up = |it: &&ShardId| topology.is_up(it.chunkserver, now);
         let seen = Vec::from_iter(incomplete.iter().filter(is_up).copied());
         for (term, incomplete) in [(1, incomplete), (2, seen)] {
-            let coding = Some(CodingReport { table, stripes, incomplete, ..Default::default() });
+            let coding = Some(CodingReport { table, incomplete, ..told.clone() });
             let leads = ReplicaReport { copyset, leader: true, term, coding, ..Default::default() };
             topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
         }
@@ -140,5 +144,11 @@ mod tests {
         assert!(!needs_sixth(&[5], &[4], 1), "a whole shard that is down may come back");
         assert!(needs_sixth(&[4, 5], &[4], 1), "an incomplete one comes back incomplete");
         assert!(!needs_sixth(&[4, 5], &[], 0), "there is nothing to lose");
+    }
+
+    #[test]
+    fn a_leader_that_replays_its_log_does_not_show_that_there_are_no_stripes() {
+        let told = CodingReport { stripes: 0, is_behind: true, ..Default::default() };
+        assert!(needs_sixth_after(&[4, 5], &[], &told));
     }
 }
