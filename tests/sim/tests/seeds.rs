@@ -319,6 +319,12 @@ mod coding {
     fn a_full_pool_takes_overwrites() {
         reach_with((FIRST + 1..).step_by(3).take(SPARE_SEEDS), &["path.overwrite_wait"]);
     }
+
+    /// The leader has restarted, and has not yet applied the entries of its stripes.
+    #[test]
+    fn a_salvage_finds_lost_stripes_while_the_leader_replays_its_log() {
+        reach(FIRST + 2975, &["step.LoseShards"]);
+    }
 }
 
 #[test]
