@@ -317,7 +317,9 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
             report.learners = ids(status.learners);
         }
 
-        // A leader that restarts keeps its term. Asked before counting, because applying goes on.
+        // A new leader is current once it has applied an entry of its term. A restarted leader
+        // keeps its term, so it must also have replayed its log. Check this before counting the
+        // stripes, or an old count could be reported as current.
         let has_applied_own_entry = status.applied.is_some_and(|last| last.term == status.term);
         let is_behind = !(has_applied_own_entry && copyset.is_replayed());
         let stored = shared.store.stored_bytes();
