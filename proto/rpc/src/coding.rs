@@ -49,6 +49,7 @@ impl From<CodingReport> for pb::CodingReport {
             damaged_stripes: report.damaged_stripes,
             trouble: report.trouble,
             behind: report.is_behind,
+            awaits_sweep: report.awaits_sweep,
         }
     }
 }
@@ -66,6 +67,7 @@ impl From<pb::CodingReport> for CodingReport {
             damaged_stripes: told.damaged_stripes,
             trouble: told.trouble,
             is_behind: told.behind,
+            awaits_sweep: told.awaits_sweep,
         }
     }
 }

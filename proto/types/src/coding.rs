@@ -195,6 +195,8 @@ pub struct CodingReport {
     pub trouble: String,
     /// It has yet to apply committed entries, so its counts and its usage may lack stripes.
     pub is_behind: bool,
+    /// It has yet to list the shards, so `incomplete` and `damaged_stripes` say nothing.
+    pub awaits_sweep: bool,
 }
 
 #[cfg(test)]

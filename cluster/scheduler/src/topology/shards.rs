@@ -53,21 +53,26 @@ impl ShardReports {
 }
 
 impl Topology {
-    /// Takes what a leader says. A new one does not know what a shard lacks that is down.
+    /// Takes what a leader says, and keeps of the report before it what a new leader cannot know.
     pub(super) fn note_coding(
         &mut self,
         id: CopysetId,
         report: Option<CodingReport>,
         now: Instant,
     ) {
-        let earlier = self.shards.copysets.remove(&id);
+        let earlier = self.shards.copysets.remove(&id).unwrap_or_default();
         let Some(mut report) = report else { return };
-        for shard in earlier.into_iter().flat_map(|it| it.incomplete) {
-            let is_away = !self.can_store(shard.chunkserver, now);
-            if is_away
-                && report.table.iter().any(|it| it == shard)
-                && !report.incomplete.contains(&shard)
-            {
+        if report.is_behind {
+            report.replica_bytes = report.replica_bytes.max(earlier.replica_bytes);
+            report.shard_bytes = report.shard_bytes.max(earlier.shard_bytes);
+        }
+        if report.awaits_sweep {
+            report.damaged_stripes = earlier.damaged_stripes;
+        }
+
+        for shard in earlier.incomplete {
+            let is_unseen = report.awaits_sweep || !self.can_store(shard.chunkserver, now);
+            if is_unseen && !report.table.has_passed(shard) && !report.incomplete.contains(&shard) {
                 report.incomplete.push(shard);
             }
         }

@@ -1,5 +1,6 @@
 use super::*;
 use spline_types::ReplicaId;
+use spline_types::coding::{CodingReport, ShardId, ShardTable};
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 const COPYSET: CopysetId = CopysetId::new(1);
@@ -216,4 +217,34 @@ fn a_new_leader_counts_on_from_the_logged_silence() {
     assert_eq!(silence(&topology, start + down_after), 600);
     topology.seen(id, start);
     assert_eq!(silence(&topology, start + down_after), 5);
+}
+
+#[test]
+fn a_new_leader_does_not_erase_what_it_has_yet_to_count() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    let shards = [1, 2, 3, 4, 5, 6].map(|raw| ShardId { chunkserver: id(raw), number: 1 });
+    let empty = CodingReport {
+        table: ShardTable { version: 1, shards: Some(shards) },
+        ..CodingReport::default()
+    };
+    let mut known_after = |term, told: &CodingReport| {
+        let mut heartbeat = heartbeat(true, term, 0);
+        heartbeat.replicas[0].coding = Some(told.clone());
+        topology.report(id(1), heartbeat, now);
+        topology.coding(COPYSET).cloned().unwrap()
+    };
+
+    let findings =
+        CodingReport { incomplete: vec![shards[0]], damaged_stripes: 2, ..empty.clone() };
+    let counted = CodingReport { replica_bytes: 10, shard_bytes: 20, ..findings.clone() };
+    assert_eq!(known_after(1, &counted), counted);
+
+    let replaying = CodingReport { is_behind: true, awaits_sweep: true, ..Default::default() };
+    let known = known_after(2, &replaying);
+    assert_eq!((known.replica_bytes, known.shard_bytes), (10, 20));
+
+    let unswept = CodingReport { awaits_sweep: true, ..empty.clone() };
+    assert_eq!(known_after(2, &unswept), CodingReport { awaits_sweep: true, ..findings });
+    assert_eq!(known_after(2, &empty), empty, "its sweep has found all shards whole");
 }

@@ -96,6 +96,8 @@ struct ProgressState {
     waiting: Option<Waiting>,
     /// Stripes in which a read has met a missing or damaged fragment.
     suspects: BTreeSet<StripeId>,
+    /// A sweep of this term has set the next two.
+    is_swept: bool,
     incomplete: Vec<ShardId>,
     damaged_stripes: u64,
     trouble: String,
@@ -178,6 +180,7 @@ impl Copyset {
             damaged_stripes: state.damaged_stripes,
             trouble: state.trouble.clone(),
             is_behind,
+            awaits_sweep: !state.is_swept,
         })
     }
 

@@ -269,6 +269,7 @@ fn publish_findings(leader: Leader<'_>, incomplete: Vec<ShardId>, damaged: usize
         tracing::error!(%copyset, stripes = damaged, "stripes have too few sound fragments");
     }
     (state.incomplete, state.damaged_stripes) = (incomplete, damaged as u64);
+    state.is_swept = true;
 }
 
 /// Puts fragments of a stripe again. If it `is_doubted`, only a read of all shows which.
