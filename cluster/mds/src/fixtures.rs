@@ -1,9 +1,14 @@
 //! Commands and a configuration that many unit tests need.
 
 use crate::config::Config;
-use spline_metadata::command::Command;
+use spline_metadata::MetaState;
+use spline_metadata::command::coding::{CodingCommand, ReportedShards};
+use spline_metadata::command::{Command, Members};
 use spline_metadata::record::Gateway;
-use spline_types::{BlockSize, Epoch, OnUnavailable, VolumeId, VolumeLimits};
+use spline_types::coding::{ShardId, ShardTable};
+use spline_types::{
+    BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, VolumeId, VolumeLimits,
+};
 use std::path::Path;
 
 /// For a server on a free port, without a socket.
@@ -24,6 +29,32 @@ pub(crate) fn register_chunkserver(store: &str, address: &str, zone: &str) -> Co
         election_max_ms: 1000,
         replaces: None,
         now_ms: 1,
+    }
+}
+
+/// A copyset on chunkservers 1 to 3, whose leader of term 1 has reported shards on 1 to 6.
+pub(crate) struct CodedCopyset {
+    pub state: MetaState,
+    pub copyset: CopysetId,
+    pub table: ShardTable,
+}
+
+impl CodedCopyset {
+    pub(crate) fn new() -> Self {
+        let (id, copyset) = (ChunkserverId::new, CopysetId::new(1));
+        let shard = |number| ShardId { chunkserver: id(number), number: 1 };
+        let table = ShardTable { version: 1, shards: Some([1, 2, 3, 4, 5, 6].map(shard)) };
+
+        let mut state = MetaState::default();
+        let mut apply = |command| drop(state.apply(&command).expect("is applied"));
+        apply(Command::RaiseLevel { level: Level::CODING, force: false });
+        (1..=6).for_each(|it| {
+            apply(register_chunkserver(&format!("s{it}"), &format!("h{it}:1"), "z"))
+        });
+        apply(Command::CreateCopysets { copysets: vec![Members([1, 2, 3].map(id).to_vec())] });
+        let reported = ReportedShards { copyset, term: 1, table };
+        apply(Command::Coding(CodingCommand::Reported(vec![reported])));
+        Self { state, copyset, table }
     }
 }
 

@@ -48,8 +48,7 @@ impl From<CodingReport> for pb::CodingReport {
             incomplete: list(report.incomplete),
             damaged_stripes: report.damaged_stripes,
             trouble: report.trouble,
-            behind: report.is_behind,
-            awaits_sweep: report.awaits_sweep,
+            unlisted: list(report.unlisted),
         }
     }
 }
@@ -66,8 +65,7 @@ impl From<pb::CodingReport> for CodingReport {
             incomplete: list(told.incomplete),
             damaged_stripes: told.damaged_stripes,
             trouble: told.trouble,
-            is_behind: told.behind,
-            awaits_sweep: told.awaits_sweep,
+            unlisted: list(told.unlisted),
         }
     }
 }

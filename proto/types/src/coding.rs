@@ -193,10 +193,8 @@ pub struct CodingReport {
     pub damaged_stripes: u64,
     /// Why its work has been failing for a while; empty if it has not.
     pub trouble: String,
-    /// It has yet to apply committed entries, so its counts and its usage may lack stripes.
-    pub is_behind: bool,
-    /// It has yet to list the shards, so `incomplete` and `damaged_stripes` say nothing.
-    pub awaits_sweep: bool,
+    /// Shards that have not answered a sweep in its term. `incomplete` says nothing about them.
+    pub unlisted: Vec<ShardId>,
 }
 
 #[cfg(test)]

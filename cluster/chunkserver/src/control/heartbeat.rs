@@ -218,7 +218,7 @@ impl Heartbeat {
         let mut maps = BTreeMap::new();
         for (_, copyset) in &all {
             // Also on followers, whose totals must be right when they begin to lead.
-            copyset.shared().store.recount();
+            recount(copyset);
             copyset.shared().store.count_maps_of_tenants(&mut maps);
         }
         self.copysets.server().note_maps(maps);
@@ -289,6 +289,16 @@ fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration 
     }
 }
 
+/// Counts what has changed. A new leader has caught up once it has applied an entry of its term. A
+/// restarted leader keeps its term, so it must also have replayed its log.
+fn recount(copyset: &Copyset) {
+    let (status, store) = (copyset.group().status(), &copyset.shared().store);
+    if status.applied.is_some_and(|last| last.term == status.term) && copyset.is_replayed() {
+        store.note_caught_up(status.term);
+    }
+    store.recount();
+}
+
 fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetReport {
     let status = copyset.group().status();
     let index =
@@ -317,13 +327,9 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
             report.learners = ids(status.learners);
         }
 
-        // A new leader is current once it has applied an entry of its term. A restarted leader
-        // keeps its term, so it must also have replayed its log. Check this before counting the
-        // stripes, or an old count could be reported as current.
-        let has_applied_own_entry = status.applied.is_some_and(|last| last.term == status.term);
-        let is_behind = !(has_applied_own_entry && copyset.is_replayed());
         let stored = shared.store.stored_bytes();
-        report.coding = copyset.coding_report(&stored, is_behind);
+        report.is_behind = stored.caught_up_in != Some(status.term);
+        report.coding = copyset.coding_report(&stored);
         report.snapshot_bytes = stored.snapshots;
         report.usage = Usage { coded: stored.coded, ..Usage::whole(stored.volumes) };
         report.awaiting_snapshot = ids(copyset.group().awaiting_snapshot());

@@ -122,6 +122,8 @@ pub(crate) struct CopysetReport {
     pub orders_done: Vec<EraOrder>,
     /// Its shards and stripes, if it has ever had shards.
     pub coding: Option<CodingReport>,
+    /// It has yet to apply or to count committed entries, which `usage` and `coding` may lack.
+    pub is_behind: bool,
 }
 
 /// What the metadata server orders in its answer.

@@ -569,9 +569,9 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
         let table = replica.coding.as_ref().map(|report| report.table).unwrap_or_default();
         // A new leader may not have applied all that its predecessor had.
         let is_current = |row: &&Copyset| {
-            table.version >= row.shards.table.version
-                || term / TERM_STEP > row.shards.term / TERM_STEP
-                || replica.coding.as_ref().is_some_and(|it| it.is_settled)
+            let may_go_back = term / TERM_STEP > row.shards.term / TERM_STEP
+                || replica.coding.as_ref().is_some_and(|it| it.is_settled);
+            table.version >= row.shards.table.version || (may_go_back && !replica.is_behind)
         };
         if state
             .copyset(copyset)
@@ -602,4 +602,35 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
     }
     commands.extend(leading.iter().filter_map(|it| salvage::missed_deletions(state, topology, it)));
     commands
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::CodedCopyset;
+    use spline_types::coding::{CodingReport, ShardTable};
+
+    #[test]
+    fn a_leader_that_replays_its_log_does_not_take_the_table_of_shards_back() {
+        let CodedCopyset { state, copyset, table } = CodedCopyset::new();
+        let topology = Topology::new(std::time::Duration::from_secs(5), Instant::now());
+        let older = ShardTable { version: table.version - 1, shards: None };
+        let settled = CodingReport { table: older, is_settled: true, ..Default::default() };
+
+        for (term, coding) in [(2, Some(settled)), (TERM_STEP, None)] {
+            let is_recorded = |is_behind| {
+                let coding = coding.clone();
+                let leads = ReplicaReport {
+                    copyset,
+                    leader: true,
+                    term,
+                    coding,
+                    is_behind,
+                    ..Default::default()
+                };
+                news(&state, &topology, &[leads]).iter().any(|it| matches!(it, Command::Coding(_)))
+            };
+            assert_eq!([true, false].map(is_recorded), [false, true], "term={term}");
+        }
+    }
 }

@@ -354,6 +354,7 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
             .map(|it| CodingReport { trouble: legible(it.trouble), ..it }),
         reclaimed: report.reclaimed_volumes.into_iter().map(VolumeId::new).collect(),
         stopped: report.stopped,
+        is_behind: report.behind,
         usage_from: report.usage_from,
         usage_to: report.usage_to,
         stored: report.stored_bytes,

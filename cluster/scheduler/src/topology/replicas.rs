@@ -33,6 +33,8 @@ pub struct Leader {
     awaiting_snapshot: Vec<ReplicaId>,
     /// Its own count of the bytes that it has sent in snapshots.
     copied: Option<u64>,
+    /// As [`ReplicaReport::is_behind`].
+    pub(super) is_behind: bool,
 }
 
 /// A replica, as its chunkserver has reported it.
@@ -132,9 +134,9 @@ impl Topology {
         }
 
         self.usage.take(&mut report);
-        self.note_coding(copyset, report.coding.take(), now);
+        self.shards.take_coding(&mut report);
         let known = self.leaders.get(&copyset);
-        let ReplicaReport { members, learners, awaiting_snapshot, .. } = report;
+        let ReplicaReport { members, learners, awaiting_snapshot, is_behind, .. } = report;
 
         let counted = known.filter(|leader| leader.term == term).and_then(|leader| leader.copied);
         let sent = copied.zip(counted).map_or(0, |(now, before)| now.saturating_sub(before));
@@ -157,7 +159,16 @@ impl Topology {
         };
         self.leaders.insert(
             copyset,
-            Leader { chunkserver: id, term, learners, voters, applied, awaiting_snapshot, copied },
+            Leader {
+                chunkserver: id,
+                term,
+                learners,
+                voters,
+                applied,
+                awaiting_snapshot,
+                copied,
+                is_behind,
+            },
         );
         self.resigned.remove(&copyset);
     }

@@ -138,6 +138,8 @@ pub struct ReplicaReport {
     pub coded: Vec<(VolumeId, u64)>,
     /// Its shards and stripes, if it has ever had shards. Only from leaders.
     pub coding: Option<CodingReport>,
+    /// It has yet to apply or to count committed entries, which `usage` and `coding` may lack.
+    pub is_behind: bool,
     /// The version that `usage` changes; 0 if it is the whole.
     pub usage_from: u64,
     /// The version that results.

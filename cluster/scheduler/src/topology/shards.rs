@@ -1,9 +1,9 @@
 //! What reports say of shards and stripes.
 
-use super::{Heartbeat, Topology};
+use super::{Heartbeat, ReplicaReport, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::Copyset;
-use spline_types::coding::{CodingReport, HeldShard, ShardId};
+use spline_types::coding::{CodingReport, HeldShard, SHARDS, ShardId};
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
 use std::collections::HashMap;
 use std::time::Instant;
@@ -50,35 +50,29 @@ impl ShardReports {
         disk.held = std::mem::take(&mut heartbeat.shards);
         disk.held.sort_unstable();
     }
-}
 
-impl Topology {
-    /// Takes what a leader says, and keeps of the report before it what a new leader cannot know.
-    pub(super) fn note_coding(
-        &mut self,
-        id: CopysetId,
-        report: Option<CodingReport>,
-        now: Instant,
-    ) {
-        let earlier = self.shards.copysets.remove(&id).unwrap_or_default();
-        let Some(mut report) = report else { return };
-        if report.is_behind {
-            report.replica_bytes = report.replica_bytes.max(earlier.replica_bytes);
-            report.shard_bytes = report.shard_bytes.max(earlier.shard_bytes);
+    /// Takes the shards out of a leader's report. What a new leader cannot know yet stays as its
+    /// predecessor has told it.
+    pub(super) fn take_coding(&mut self, leader: &mut ReplicaReport) {
+        if leader.is_behind && self.copysets.contains_key(&leader.copyset) {
+            return;
         }
-        if report.awaits_sweep {
+
+        let earlier = self.copysets.remove(&leader.copyset).unwrap_or_default();
+        let Some(mut report) = leader.coding.take() else { return };
+        if report.unlisted.len() == SHARDS {
             report.damaged_stripes = earlier.damaged_stripes;
         }
-
         for shard in earlier.incomplete {
-            let is_unseen = report.awaits_sweep || !self.can_store(shard.chunkserver, now);
-            if is_unseen && !report.table.has_passed(shard) && !report.incomplete.contains(&shard) {
+            if report.unlisted.contains(&shard) && !report.incomplete.contains(&shard) {
                 report.incomplete.push(shard);
             }
         }
-        self.shards.copysets.insert(id, report);
+        self.copysets.insert(leader.copyset, report);
     }
+}
 
+impl Topology {
     /// What the last leader of a copyset has said of its shards, if it has ever had any.
     pub fn coding(&self, copyset: CopysetId) -> Option<&CodingReport> {
         self.shards.copysets.get(&copyset)
@@ -86,7 +80,7 @@ impl Topology {
 
     /// That report, if its leader is up and has counted all stripes.
     fn current_coding(&self, copyset: CopysetId, now: Instant) -> Option<&CodingReport> {
-        self.coding(copyset).filter(|it| !it.is_behind && self.leader(copyset, now).is_some())
+        self.leader(copyset, now).filter(|leader| !leader.is_behind).and(self.coding(copyset))
     }
 
     /// Whether a copyset has stripes, or is not known to have none.

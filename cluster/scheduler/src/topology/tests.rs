@@ -220,31 +220,49 @@ fn a_new_leader_counts_on_from_the_logged_silence() {
 }
 
 #[test]
-fn a_new_leader_does_not_erase_what_it_has_yet_to_count() {
+fn a_new_leader_does_not_erase_what_it_has_yet_to_learn() {
     let now = Instant::now();
     let mut topology = Topology::new(DOWN_AFTER, now);
     let shards = [1, 2, 3, 4, 5, 6].map(|raw| ShardId { chunkserver: id(raw), number: 1 });
-    let empty = CodingReport {
-        table: ShardTable { version: 1, shards: Some(shards) },
-        ..CodingReport::default()
-    };
-    let mut known_after = |term, told: &CodingReport| {
+    let table = ShardTable { version: 1, shards: Some(shards) };
+    let whole = CodingReport { table, stripes: 5, shard_bytes: 20, ..CodingReport::default() };
+    let mut known_after = |term, is_behind, told: Option<&CodingReport>| {
         let mut heartbeat = heartbeat(true, term, 0);
-        heartbeat.replicas[0].coding = Some(told.clone());
+        (heartbeat.replicas[0].coding, heartbeat.replicas[0].is_behind) =
+            (told.cloned(), is_behind);
         topology.report(id(1), heartbeat, now);
         topology.coding(COPYSET).cloned().unwrap()
     };
 
-    let findings =
-        CodingReport { incomplete: vec![shards[0]], damaged_stripes: 2, ..empty.clone() };
-    let counted = CodingReport { replica_bytes: 10, shard_bytes: 20, ..findings.clone() };
-    assert_eq!(known_after(1, &counted), counted);
+    let found =
+        CodingReport { incomplete: shards[..2].to_vec(), damaged_stripes: 2, ..whole.clone() };
+    assert_eq!(known_after(1, false, Some(&found)), found);
+    assert_eq!(known_after(2, true, None), found, "it has not replayed the table");
+    assert_eq!(known_after(2, true, Some(&CodingReport { table, ..Default::default() })), found);
 
-    let replaying = CodingReport { is_behind: true, awaits_sweep: true, ..Default::default() };
-    let known = known_after(2, &replaying);
-    assert_eq!((known.replica_bytes, known.shard_bytes), (10, 20));
+    let mut findings_without = |unlisted: &[ShardId]| {
+        let told = CodingReport { unlisted: unlisted.to_vec(), ..whole.clone() };
+        let known = known_after(2, false, Some(&told));
+        (known.incomplete, known.damaged_stripes)
+    };
+    assert_eq!(findings_without(&shards), (found.incomplete, 2), "before its first sweep");
+    assert_eq!(findings_without(&shards[..1]), (vec![shards[0]], 0), "one shard is silent");
+    assert_eq!(findings_without(&[]), (vec![], 0));
+}
 
-    let unswept = CodingReport { awaits_sweep: true, ..empty.clone() };
-    assert_eq!(known_after(2, &unswept), CodingReport { awaits_sweep: true, ..findings });
-    assert_eq!(known_after(2, &empty), empty, "its sweep has found all shards whole");
+#[test]
+fn the_whole_usage_is_wanted_until_a_leader_that_has_caught_up_has_sent_it() {
+    let now = Instant::now();
+    let mut topology = Topology::new(DOWN_AFTER, now);
+    let mut is_wanted_after = |is_behind, usage_from, usage_to| {
+        let leads = heartbeat(true, 1, 10).replicas.remove(0);
+        let replicas = vec![ReplicaReport { is_behind, usage_from, usage_to, ..leads }];
+        topology.report(id(1), Heartbeat { replicas, ..Heartbeat::default() }, now);
+        topology.wants_usage(COPYSET)
+    };
+
+    assert!(is_wanted_after(true, 0, 1));
+    assert!(is_wanted_after(false, 1, 2), "the answer was lost");
+    assert!(!is_wanted_after(false, 0, 3));
+    assert!(!is_wanted_after(false, 3, 4));
 }

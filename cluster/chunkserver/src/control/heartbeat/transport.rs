@@ -312,6 +312,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
         log_end_index: report.log_end,
         durable: report.durable.map(Into::into),
         stopped: report.stopped,
+        behind: report.is_behind,
         replica: report.replica.get(),
         lost: report.lost,
         members: ids(report.members),

@@ -96,8 +96,8 @@ struct ProgressState {
     waiting: Option<Waiting>,
     /// Stripes in which a read has met a missing or damaged fragment.
     suspects: BTreeSet<StripeId>,
-    /// A sweep of this term has set the next two.
-    is_swept: bool,
+    /// The shards that have answered a sweep of this term.
+    listed: Vec<ShardId>,
     incomplete: Vec<ShardId>,
     damaged_stripes: u64,
     trouble: String,
@@ -162,11 +162,7 @@ impl Copyset {
     }
 
     /// What a leader reports; `None` if the copyset never had shards.
-    pub(crate) fn coding_report(
-        &self,
-        stored: &StoredBytes,
-        is_behind: bool,
-    ) -> Option<CodingReport> {
+    pub(crate) fn coding_report(&self, stored: &StoredBytes) -> Option<CodingReport> {
         let logged = Some(self.fence().coding.clone()).filter(|it| !it.is_unused())?;
         let is_settled = self.synced_by_all() >= logged.table_index();
         let state = self.coding.state.lock();
@@ -179,8 +175,7 @@ impl Copyset {
             incomplete: state.incomplete.clone(),
             damaged_stripes: state.damaged_stripes,
             trouble: state.trouble.clone(),
-            is_behind,
-            awaits_sweep: !state.is_swept,
+            unlisted: logged.table().iter().filter(|it| !state.listed.contains(it)).collect(),
         })
     }
 

@@ -32,6 +32,9 @@ pub struct StoredBytes {
     pub shard: u64,
     /// The number of stripes.
     pub stripes: u64,
+    /// The term in which the replica had [caught up](ChunkStore::note_caught_up) before these
+    /// were counted.
+    pub caught_up_in: Option<u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -109,6 +112,16 @@ pub(super) struct Totals {
     volumes: BTreeMap<VolumeId, VolumeCount>,
     /// Changed chunks that are counted before any that change later, so that each has its turn.
     round: BTreeSet<ChunkId>,
+    caught_up_in: CaughtUpIn,
+}
+
+/// The term in which the replica has caught up. A count can take many heartbeats, and is current
+/// only if it began after that.
+#[derive(Default)]
+struct CaughtUpIn {
+    now: Option<u64>,
+    at_start_of_round: Option<u64>,
+    counted: Option<u64>,
 }
 
 impl ChunkStore {
@@ -120,8 +133,10 @@ impl ChunkStore {
 
     /// Returns the bytes on disk, as of the last [recount](ChunkStore::recount).
     pub fn stored_bytes(&self) -> StoredBytes {
-        let mut stored = StoredBytes::default();
-        for (volume, VolumeCount { sum, .. }) in &self.totals().volumes {
+        let totals = self.totals();
+        let mut stored =
+            StoredBytes { caught_up_in: totals.caught_up_in.counted, ..StoredBytes::default() };
+        for (volume, VolumeCount { sum, .. }) in &totals.volumes {
             let coded = sum.coded_blocks * u64::from(CHUNK_BLOCK_BYTES);
             stored.volumes.extend((sum.all > 0).then_some((*volume, sum.all * SLOT_BYTES)));
             stored.coded.extend((coded > 0).then_some((*volume, coded)));
@@ -131,6 +146,11 @@ impl ChunkStore {
             stored.stripes += sum.stripes;
         }
         stored
+    }
+
+    /// Notes that the replica has applied all that was committed before `term` or before its start.
+    pub fn note_caught_up(&self, term: u64) {
+        self.totals().caught_up_in.now = Some(term);
     }
 
     /// Counts the chunks that have changed. If these have very many maps, some are left to the next
@@ -143,6 +163,7 @@ impl ChunkStore {
         let mut totals = self.totals();
         let mut visited = self.count_round(&mut totals, maps_max);
         if totals.round.is_empty() {
+            totals.caught_up_in.at_start_of_round = totals.caught_up_in.now;
             totals.round = self.changes.maps.take_uncounted();
             visited += self.count_round(&mut totals, maps_max.saturating_sub(visited));
         }
@@ -159,6 +180,10 @@ impl ChunkStore {
             let chunks = self.maps_of(id);
             totals.volumes.entry(id.volume).or_default().set(id.index, SlotCount::of(id, &chunks));
             visited += chunks.len().max(1);
+        }
+
+        if totals.round.is_empty() {
+            totals.caught_up_in.counted = totals.caught_up_in.at_start_of_round;
         }
         visited
     }

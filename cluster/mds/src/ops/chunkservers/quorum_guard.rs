@@ -88,33 +88,25 @@ impl Endangered {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::register_chunkserver;
-    use spline_metadata::command::coding::{CodingCommand, ReportedShards};
-    use spline_metadata::command::{Command, Members};
+    use crate::fixtures::CodedCopyset;
     use spline_scheduler::topology::{Heartbeat, ReplicaReport};
-    use spline_types::Level;
-    use spline_types::coding::{CodingReport, ShardTable};
+    use spline_types::coding::CodingReport;
     use std::time::Duration;
 
     /// Whether a copyset with shards on chunkservers 1 to 6 needs the last, which is down.
     fn needs_sixth(incomplete: &[u32], also_down: &[u32], stripes: u64) -> bool {
-        needs_sixth_after(incomplete, also_down, &CodingReport { stripes, ..Default::default() })
+        needs_sixth_after(incomplete, also_down, stripes, false)
     }
 
-    fn needs_sixth_after(incomplete: &[u32], also_down: &[u32], told: &CodingReport) -> bool {
-        let (id, copyset) = (ChunkserverId::new, CopysetId::new(1));
+    fn needs_sixth_after(
+        incomplete: &[u32],
+        also_down: &[u32],
+        stripes: u64,
+        is_behind: bool,
+    ) -> bool {
+        let CodedCopyset { state, copyset, table } = CodedCopyset::new();
+        let id = ChunkserverId::new;
         let shard = |number| ShardId { chunkserver: id(number), number: 1 };
-        let table = ShardTable { version: 1, shards: Some([1, 2, 3, 4, 5, 6].map(shard)) };
-
-        let mut state = MetaState::default();
-        let mut apply = |command| drop(state.apply(&command).expect("is applied"));
-        apply(Command::RaiseLevel { level: Level::CODING, force: false });
-        (1..=6).for_each(|it| {
-            apply(register_chunkserver(&format!("s{it}"), &format!("h{it}:1"), "z"))
-        });
-        apply(Command::CreateCopysets { copysets: vec![Members([1, 2, 3].map(id).to_vec())] });
-        let reported = ReportedShards { copyset, term: 1, table };
-        apply(Command::Coding(CodingCommand::Reported(vec![reported])));
 
         let (start, down_after) = (Instant::now(), Duration::from_secs(5));
         let (mut topology, now) = (Topology::new(down_after, start), start + 2 * down_after);
@@ -126,9 +118,18 @@ mod tests {
         // The second leader knows only the shards that are up.
         let is_up = |it: &&ShardId| topology.is_up(it.chunkserver, now);
         let seen = Vec::from_iter(incomplete.iter().filter(is_up).copied());
-        for (term, incomplete) in [(1, incomplete), (2, seen)] {
-            let coding = Some(CodingReport { table, incomplete, ..told.clone() });
-            let leads = ReplicaReport { copyset, leader: true, term, coding, ..Default::default() };
+        let silent = Vec::from_iter(table.iter().filter(|it| !is_up(&it)));
+        for (term, incomplete, unlisted) in [(1, incomplete, Vec::new()), (2, seen, silent)] {
+            let coding =
+                Some(CodingReport { table, stripes, incomplete, unlisted, ..Default::default() });
+            let leads = ReplicaReport {
+                copyset,
+                leader: true,
+                term,
+                coding,
+                is_behind,
+                ..Default::default()
+            };
             topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
         }
 
@@ -148,7 +149,6 @@ mod tests {
 
     #[test]
     fn a_leader_that_replays_its_log_does_not_show_that_there_are_no_stripes() {
-        let told = CodingReport { stripes: 0, is_behind: true, ..Default::default() };
-        assert!(needs_sixth_after(&[4, 5], &[], &told));
+        assert!(needs_sixth_after(&[4, 5], &[], 0, true));
     }
 }

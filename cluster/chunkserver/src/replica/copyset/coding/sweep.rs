@@ -235,6 +235,7 @@ impl Sweeper {
             publish_findings(leader, incomplete, named.keys().filter(is_damaged).count());
         };
         publish(self, &due);
+        note_listed(leader, stripes, listing);
         while let Some((stripe, is_doubted)) = due.pop() {
             let repair =
                 repair(stripes, &stripe, listing.lacking(stripe.id), to_put(stripe.id), is_doubted);
@@ -261,6 +262,14 @@ impl Sweeper {
     }
 }
 
+/// Notes the shards for which the findings hold.
+fn note_listed(leader: Leader<'_>, stripes: Stripes<'_>, listing: &Listing) {
+    let listed = &mut leader.copyset.coding.state.lock().listed;
+    let is_listed =
+        |at: &usize| listing.lists[*at].is_ok() || listed.contains(&stripes.shards[*at]);
+    *listed = (0..SHARDS).filter(is_listed).map(|at| stripes.shards[at]).collect();
+}
+
 /// Makes them part of the next report.
 fn publish_findings(leader: Leader<'_>, incomplete: Vec<ShardId>, damaged: usize) {
     let mut state = leader.copyset.coding.state.lock();
@@ -269,7 +278,6 @@ fn publish_findings(leader: Leader<'_>, incomplete: Vec<ShardId>, damaged: usize
         tracing::error!(%copyset, stripes = damaged, "stripes have too few sound fragments");
     }
     (state.incomplete, state.damaged_stripes) = (incomplete, damaged as u64);
-    state.is_swept = true;
 }
 
 /// Puts fragments of a stripe again. If it `is_doubted`, only a read of all shows which.

@@ -196,6 +196,31 @@ fn a_heartbeat_counts_only_changed_chunks_and_only_so_many_maps() {
 }
 
 #[test]
+fn a_count_is_current_only_if_it_began_after_the_replica_had_caught_up() {
+    const TERM: u64 = 7;
+    let bench = SMALL.bench();
+    let store = &bench.store;
+    let count_a_chunk = || {
+        store.recount_up_to(1);
+        store.stored_bytes().caught_up_in
+    };
+    let change_chunks = |indexes: [u32; 2]| {
+        indexes.map(|index| change(store, index, SMALL.snapshots + 1, ChunkOp::Write, 0))
+    };
+    store.recount_up_to(usize::MAX);
+
+    change_chunks([1, 2]);
+    assert_eq!(count_a_chunk(), None);
+    change_chunks([3, 4]);
+    store.note_caught_up(TERM);
+    assert_eq!(count_a_chunk(), None, "that round began earlier");
+
+    change_chunks([5, 6]);
+    assert_eq!(count_a_chunk(), None, "a chunk is left");
+    assert_eq!(count_a_chunk(), Some(TERM), "later changes do not hold it up");
+}
+
+#[test]
 fn a_diff_across_many_maps_lets_other_tasks_run() {
     let bench = SMALL.bench();
     let diff = |newer| bench.store.diff(chunk(0), Era::FIRST, Era::new(newer)).now_or_never();
