@@ -54,7 +54,12 @@ impl ShardReports {
     /// Takes the shards out of a leader's report. What a new leader cannot know yet stays as its
     /// predecessor has told it.
     pub(super) fn take_coding(&mut self, leader: &mut ReplicaReport) {
-        if leader.is_behind && self.copysets.contains_key(&leader.copyset) {
+        if let Some(kept) = self.copysets.get_mut(&leader.copyset).filter(|_| leader.is_behind) {
+            // Its sweep does not wait for its count.
+            let found = leader.coding.take().unwrap_or_default();
+            kept.damaged_stripes = kept.damaged_stripes.max(found.damaged_stripes);
+            kept.incomplete.retain(|shard| !found.incomplete.contains(shard));
+            kept.incomplete.extend(found.incomplete);
             return;
         }
 

@@ -248,10 +248,14 @@ fn a_new_leader_does_not_erase_what_it_has_yet_to_learn() {
     assert_eq!(findings_without(&shards), (found.incomplete, 2), "before its first sweep");
     assert_eq!(findings_without(&shards[..1]), (vec![shards[0]], 0), "one shard is silent");
     assert_eq!(findings_without(&[]), (vec![], 0));
+
+    let swept = CodingReport { incomplete: vec![shards[3]], damaged_stripes: 1, ..whole };
+    let uncounted = CodingReport { stripes: 0, shard_bytes: 0, ..swept.clone() };
+    assert_eq!(known_after(3, true, Some(&uncounted)), swept, "its findings count at once");
 }
 
 #[test]
-fn the_whole_usage_is_wanted_until_a_leader_that_has_caught_up_has_sent_it() {
+fn the_whole_usage_is_wanted_again_when_a_leader_has_caught_up() {
     let now = Instant::now();
     let mut topology = Topology::new(DOWN_AFTER, now);
     let mut is_wanted_after = |is_behind, usage_from, usage_to| {
@@ -261,8 +265,9 @@ fn the_whole_usage_is_wanted_until_a_leader_that_has_caught_up_has_sent_it() {
         topology.wants_usage(COPYSET)
     };
 
-    assert!(is_wanted_after(true, 0, 1));
-    assert!(is_wanted_after(false, 1, 2), "the answer was lost");
+    assert!(!is_wanted_after(true, 0, 1));
+    assert!(is_wanted_after(false, 1, 2));
+    assert!(is_wanted_after(false, 2, 2), "the answer was lost");
     assert!(!is_wanted_after(false, 0, 3));
     assert!(!is_wanted_after(false, 3, 4));
 }

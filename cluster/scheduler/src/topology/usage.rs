@@ -30,9 +30,11 @@ struct Stored {
     snapshot_bytes: u64,
     /// The leader's term and its number for `pairs`; `None` while the whole is wanted.
     version: Option<(u64, u64)>,
-    /// The leader was behind. The whole is wanted again, because a salvage finds the deletions
-    /// that a replica has missed only in the whole.
+    /// The leader was behind at its last report.
     is_behind: bool,
+    /// It was behind at or after its last whole report. The whole is wanted again once it has
+    /// caught up, because only the whole shows the deletions that a salvaged replica has missed.
+    was_behind: bool,
     /// Sorted. A map would take twice the memory, and a large cluster has millions of pairs.
     pairs: Vec<(VolumeId, u64)>,
     /// Likewise, the coded bytes.
@@ -49,7 +51,8 @@ impl Usage {
             .unwrap_or_else(|| pairs.iter().map(|pair| pair.1).fold(0, u64::saturating_add));
         stored.snapshot_bytes = report.snapshot_bytes;
         let is_whole = report.usage_from == 0;
-        stored.is_behind = report.is_behind || (stored.is_behind && !is_whole);
+        stored.is_behind = report.is_behind;
+        stored.was_behind = report.is_behind || (stored.was_behind && !is_whole);
         let fits = is_whole || stored.version == Some((report.term, report.usage_from));
         stored.version = fits.then_some((report.term, report.usage_to));
         if !fits {
@@ -80,9 +83,9 @@ impl Usage {
     }
 
     pub(super) fn is_wanted(&self, copyset: CopysetId) -> bool {
-        self.copysets
-            .get(&copyset)
-            .is_some_and(|stored| stored.version.is_none() || stored.is_behind)
+        self.copysets.get(&copyset).is_some_and(|stored| {
+            stored.version.is_none() || (stored.was_behind && !stored.is_behind)
+        })
     }
 
     pub(super) fn of_copyset(&self, copyset: CopysetId) -> u64 {
