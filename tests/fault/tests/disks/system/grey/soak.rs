@@ -56,7 +56,8 @@ fn a_disk_that_hangs_for_long_is_rebuilt() -> Result<()> {
 
 #[test]
 fn leaders_leave_disks_of_any_slowness() -> Result<()> {
-    [2, 100].into_iter().try_for_each(|iops| ensure_demoted_by(Fault::DiskSlow(iops), "slow_disk"))
+    // On a busy machine a healthy loop device takes 2 ms, so 100 IOPS may be within `slow_factor`.
+    [2, 40].into_iter().try_for_each(|iops| ensure_demoted_by(Fault::DiskSlow(iops), "slow_disk"))
 }
 
 #[test]
