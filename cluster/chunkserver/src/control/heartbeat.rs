@@ -289,8 +289,8 @@ fn retry_after(error: &MdsError, failures: u32, interval: Duration) -> Duration 
     }
 }
 
-/// Counts what has changed. A new leader has caught up once it has applied an entry of its term. A
-/// restarted leader keeps its term, so it must also have replayed its log.
+/// Counts what has changed. A replica has caught up once it has replayed its log, and has applied
+/// an entry of its term.
 fn recount(copyset: &Copyset) {
     let (status, store) = (copyset.group().status(), &copyset.shared().store);
     if status.applied.is_some_and(|last| last.term == status.term) && copyset.is_replayed() {
