@@ -5,7 +5,8 @@ use spline_metadata::MetaState;
 use spline_metadata::command::coding::{CodingCommand, ReportedShards};
 use spline_metadata::command::{Command, Members};
 use spline_metadata::record::Gateway;
-use spline_types::coding::{ShardId, ShardTable};
+use spline_scheduler::topology::ReplicaReport;
+use spline_types::coding::{CodingReport, ShardId, ShardTable};
 use spline_types::{
     BlockSize, ChunkserverId, CopysetId, Epoch, Level, OnUnavailable, VolumeId, VolumeLimits,
 };
@@ -40,8 +41,10 @@ pub(crate) struct CodedCopyset {
 }
 
 impl CodedCopyset {
+    const ID: CopysetId = CopysetId::new(1);
+
     pub(crate) fn new() -> Self {
-        let (id, copyset) = (ChunkserverId::new, CopysetId::new(1));
+        let (id, copyset) = (ChunkserverId::new, Self::ID);
         let shard = |number| ShardId { chunkserver: id(number), number: 1 };
         let table = ShardTable { version: 1, shards: Some([1, 2, 3, 4, 5, 6].map(shard)) };
 
@@ -55,6 +58,21 @@ impl CodedCopyset {
         let reported = ReportedShards { copyset, term: 1, table };
         apply(Command::Coding(CodingCommand::Reported(vec![reported])));
         Self { state, copyset, table }
+    }
+
+    pub(crate) fn leader_report(
+        term: u64,
+        coding: Option<CodingReport>,
+        is_behind: bool,
+    ) -> ReplicaReport {
+        ReplicaReport {
+            copyset: Self::ID,
+            leader: true,
+            term,
+            coding,
+            is_behind,
+            ..Default::default()
+        }
     }
 }
 

@@ -540,6 +540,11 @@ impl Topology {
         self.usage.pairs(copyset)
     }
 
+    /// Asks the copyset's leader to tell all of them again.
+    pub fn want_usage_again(&mut self, copyset: CopysetId) {
+        self.usage.want_again(copyset);
+    }
+
     /// Whether a leader of the copyset has told all of them.
     pub(crate) fn knows_usage(&self, copyset: CopysetId) -> bool {
         self.usage.is_known(copyset)

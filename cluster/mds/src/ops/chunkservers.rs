@@ -43,6 +43,7 @@ use scrub::{RATE_MIN, Report, Scrubs, Stage};
 use spline_metadata::MetaState;
 use spline_metadata::command::coding::{CodingCommand, ReportedShards};
 use spline_metadata::command::pools::PoolCommand;
+use spline_metadata::command::salvage::SalvageCommand;
 use spline_metadata::command::{Answer, Command, LeaderReport, Members};
 use spline_metadata::record::{Chunkserver, Copyset};
 use spline_metadata::refusal::{Refusal, RefusalKind};
@@ -474,8 +475,17 @@ impl Cluster {
             self.context.meta_log.peek(|state| news(state, &self.context.topology(), leading));
         for command in commands {
             let name = command.name();
+            // Only a whole report shows missed deletions, and that is not repeated by itself.
+            let from_whole = match command {
+                Command::Salvage(SalvageCommand::Reclaim { copyset, .. }) => Some(copyset),
+                _ => None,
+            };
+
             if let Err(refusal) = self.context.meta_log.propose(command).await {
                 tracing::warn!(command = name, %refusal, "could not record what a leader reported");
+                if let Some(copyset) = from_whole {
+                    self.context.topology().want_usage_again(copyset);
+                }
             }
         }
     }
@@ -612,22 +622,14 @@ mod tests {
 
     #[test]
     fn a_leader_that_replays_its_log_does_not_take_the_table_of_shards_back() {
-        let CodedCopyset { state, copyset, table } = CodedCopyset::new();
+        let CodedCopyset { state, table, .. } = CodedCopyset::new();
         let topology = Topology::new(std::time::Duration::from_secs(5), Instant::now());
         let older = ShardTable { version: table.version - 1, shards: None };
         let settled = CodingReport { table: older, is_settled: true, ..Default::default() };
 
         for (term, coding) in [(2, Some(settled)), (TERM_STEP, None)] {
             let is_recorded = |is_behind| {
-                let coding = coding.clone();
-                let leads = ReplicaReport {
-                    copyset,
-                    leader: true,
-                    term,
-                    coding,
-                    is_behind,
-                    ..Default::default()
-                };
+                let leads = CodedCopyset::leader_report(term, coding.clone(), is_behind);
                 news(&state, &topology, &[leads]).iter().any(|it| matches!(it, Command::Coding(_)))
             };
             assert_eq!([true, false].map(is_recorded), [false, true], "term={term}");

@@ -66,7 +66,7 @@ impl ShardReports {
         let earlier = self.copysets.remove(&leader.copyset).unwrap_or_default();
         let Some(mut report) = leader.coding.take() else { return };
         if report.unlisted.len() == SHARDS {
-            report.damaged_stripes = earlier.damaged_stripes;
+            report.damaged_stripes = report.damaged_stripes.max(earlier.damaged_stripes);
         }
         for shard in earlier.incomplete {
             if report.unlisted.contains(&shard) && !report.incomplete.contains(&shard) {

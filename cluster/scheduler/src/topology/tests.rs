@@ -252,6 +252,14 @@ fn a_new_leader_does_not_erase_what_it_has_yet_to_learn() {
     let swept = CodingReport { incomplete: vec![shards[3]], damaged_stripes: 1, ..whole };
     let uncounted = CodingReport { stripes: 0, shard_bytes: 0, ..swept.clone() };
     assert_eq!(known_after(3, true, Some(&uncounted)), swept, "its findings count at once");
+
+    let more = CodingReport { incomplete: vec![shards[4]], ..uncounted };
+    known_after(4, true, Some(&more));
+    let known = known_after(4, true, Some(&more));
+    assert_eq!((known.incomplete, known.damaged_stripes), (shards[3..5].to_vec(), 1), "each once");
+
+    let unreadable = CodingReport { unlisted: shards.to_vec(), damaged_stripes: 5, ..swept };
+    assert_eq!(known_after(4, false, Some(&unreadable)).damaged_stripes, 5, "no shard answers");
 }
 
 #[test]

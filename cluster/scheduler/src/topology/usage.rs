@@ -32,9 +32,9 @@ struct Stored {
     version: Option<(u64, u64)>,
     /// The leader was behind at its last report.
     is_behind: bool,
-    /// It was behind at or after its last whole report. The whole is wanted again once it has
-    /// caught up, because only the whole shows the deletions that a salvaged replica has missed.
-    was_behind: bool,
+    /// The whole is wanted again from a leader that has caught up, because only the whole shows the
+    /// deletions that a salvaged replica has missed.
+    repeats_whole: bool,
     /// Sorted. A map would take twice the memory, and a large cluster has millions of pairs.
     pairs: Vec<(VolumeId, u64)>,
     /// Likewise, the coded bytes.
@@ -52,7 +52,7 @@ impl Usage {
         stored.snapshot_bytes = report.snapshot_bytes;
         let is_whole = report.usage_from == 0;
         stored.is_behind = report.is_behind;
-        stored.was_behind = report.is_behind || (stored.was_behind && !is_whole);
+        stored.repeats_whole = report.is_behind || (stored.repeats_whole && !is_whole);
         let fits = is_whole || stored.version == Some((report.term, report.usage_from));
         stored.version = fits.then_some((report.term, report.usage_to));
         if !fits {
@@ -82,9 +82,13 @@ impl Usage {
         }
     }
 
+    pub(super) fn want_again(&mut self, copyset: CopysetId) {
+        self.copysets.entry(copyset).or_default().repeats_whole = true;
+    }
+
     pub(super) fn is_wanted(&self, copyset: CopysetId) -> bool {
         self.copysets.get(&copyset).is_some_and(|stored| {
-            stored.version.is_none() || (stored.was_behind && !stored.is_behind)
+            stored.version.is_none() || (stored.repeats_whole && !stored.is_behind)
         })
     }
 
@@ -179,5 +183,24 @@ mod tests {
         assert_eq!(take(1, 2, (12, 12), &[]), ([100, 5], true), "another leader counts for itself");
         assert_eq!(take(2, 1, (0, 0), &[]), ([0, 5], false));
         assert_eq!(all.sums.volumes.len(), 1);
+    }
+
+    #[test]
+    fn a_whole_that_is_wanted_again_stays_wanted_until_it_comes() {
+        let (mut all, copyset) = (Usage::default(), CopysetId::new(1));
+        let report = |usage_from| ReplicaReport {
+            copyset,
+            usage_from,
+            usage_to: 1,
+            ..ReplicaReport::default()
+        };
+        all.take(&mut report(0));
+
+        all.want_again(copyset);
+        all.take(&mut report(1));
+        assert!(all.is_wanted(copyset) && all.is_known(copyset));
+
+        all.take(&mut report(0));
+        assert!(!all.is_wanted(copyset));
     }
 }

@@ -89,7 +89,7 @@ impl Endangered {
 mod tests {
     use super::*;
     use crate::fixtures::CodedCopyset;
-    use spline_scheduler::topology::{Heartbeat, ReplicaReport};
+    use spline_scheduler::topology::Heartbeat;
     use spline_types::coding::CodingReport;
     use std::time::Duration;
 
@@ -122,14 +122,7 @@ mod tests {
         for (term, incomplete, unlisted) in [(1, incomplete, Vec::new()), (2, seen, silent)] {
             let coding =
                 Some(CodingReport { table, stripes, incomplete, unlisted, ..Default::default() });
-            let leads = ReplicaReport {
-                copyset,
-                leader: true,
-                term,
-                coding,
-                is_behind,
-                ..Default::default()
-            };
+            let leads = CodedCopyset::leader_report(term, coding, is_behind);
             topology.report(id(1), Heartbeat { replicas: vec![leads], ..Default::default() }, now);
         }
 

@@ -29,6 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const ANSWERS_LIMIT: Duration = Duration::from_secs(30);
 /// Longest wait for the survivors to report again. An operator waits for the answer.
 const REPORTS_LIMIT: Duration = Duration::from_secs(15);
+/// Longest wait for new leaders to count their stripes. After it, any volume may have some there.
+const COUNTS_LIMIT: Duration = Duration::from_secs(5);
 /// A command with losses ends after so many volumes and ranges, which keeps it to about a megabyte.
 const LOSSES_AT_ONCE: usize = 8192;
 
@@ -117,7 +119,7 @@ impl Cluster {
         }
 
         self.wait_for_survivors(&planned).await?;
-        let (plan, stripes) = self.plan(lost)?;
+        let (plan, stripes) = self.plan_with_counts(lost).await?;
         let judgement = self.inquire(&plan, &stripes).await;
         self.evidence.lock().inquiry = None;
         let Judgement { salvaged, losses, flattens } = judgement?;
@@ -216,6 +218,24 @@ impl Cluster {
             let planner = Planner { state, topology: &topology, completeness, lost, now };
             Ok((planner.plan()?, planner.lost_stripes()?))
         })
+    }
+
+    /// As [`Self::plan`], after a short wait for leaders that have yet to tell their coded volumes.
+    async fn plan_with_counts(
+        &self,
+        lost: &BTreeSet<ChunkserverId>,
+    ) -> Result<(Plan, LostStripes), Refusal> {
+        let begun = Instant::now();
+        loop {
+            let (plan, stripes) = self.plan(lost)?;
+            // A copyset of the plan has no quorum, so no leader will tell.
+            let is_awaited =
+                stripes.iter().any(|(id, it)| it.volumes.is_none() && !plan.contains_key(id));
+            if !is_awaited || begun.elapsed() > COUNTS_LIMIT {
+                return Ok((plan, stripes));
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
     }
 
     /// Waits until the remaining members have made a report after the last command. By then they
