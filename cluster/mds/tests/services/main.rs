@@ -7,6 +7,7 @@ mod chunkservers;
 mod heartbeats;
 mod nvme;
 mod restarts;
+mod salvage;
 mod sessions;
 mod snapshots;
 mod tasks;

@@ -1,0 +1,58 @@
+//! A salvage of a copyset that has its quorum, and too few shards.
+
+use super::*;
+use spline_rpc::mds::salvage_client::SalvageClient;
+
+/// Long enough for a salvage that does not wait to give its verdict.
+const COUNTING: Duration = Duration::from_millis(200);
+
+#[tokio::test]
+async fn a_salvage_waits_for_a_new_leader_to_count_its_stripes() {
+    let mut lab = Lab::with(Config { initial_chunkservers: 6, copysets: 1, ..config() }).await;
+    let newest_level = Level::newest().get();
+    let port = |id: u32| 7000 + id as u16;
+    for id in 1..=6 {
+        let new = registration(&format!("store{id}"), port(id), &format!("z{id}"));
+        lab.cluster.register(pb::RegisterRequest { newest_level, ..new }).await.expect("registers");
+    }
+
+    // The three chunkservers without a replica have lost their shards.
+    let heartbeat = |id| pb::HeartbeatRequest {
+        newest_level,
+        capacity_bytes: 100 * GIB,
+        ..heartbeat_of(id, port(id))
+    };
+    let mut members = Vec::new();
+    for id in 1..=6 {
+        let mut reply = lab.cluster.heartbeat(heartbeat(id)).await.expect("is taken").into_inner();
+        let assigned = reply.assignments.pop();
+        let shards = vec![pb::HeldShard { copyset: 1, number: 1, lost: assigned.is_none() }];
+        let request = pb::HeartbeatRequest { shards, ..heartbeat(id) };
+        lab.cluster.heartbeat(request).await.expect("is taken");
+        members = assigned.map_or(members, |it| it.members);
+    }
+
+    let volume_id = lab.create("a", GIB).await.expect("created").id;
+    let leading = |behind| {
+        let shards = (1..=6).map(|chunkserver| pb::ShardId { chunkserver, number: 1 }).collect();
+        let coding =
+            Some(pb::CodingReport { version: 1, shards, stripes: 1, ..Default::default() });
+        let usage = vec![pb::VolumeUsage { volume_id, bytes: 1, coded_bytes: 1 }];
+        let report = pb::CopysetReport { coding, usage, behind, ..leads(1, 1, &members) };
+        pb::HeartbeatRequest { copysets: vec![report], ..heartbeat(members[0] as u32) }
+    };
+    lab.cluster.heartbeat(leading(false)).await.expect("is taken");
+    let session = lab.sessions.open(newest_opening("a", "g")).await.expect("opens").into_inner();
+    lab.allocate(volume_id, session.epoch, 0).await.expect("allocated");
+    lab.close(volume_id, session.epoch).await;
+
+    lab.cluster.heartbeat(leading(true)).await.expect("is taken");
+    let mut salvage = SalvageClient::new(lab.channel.clone());
+    let (reply, ()) = tokio::join!(salvage.run(pb::SalvageRequest::default()), async {
+        tokio::time::sleep(COUNTING).await;
+        lab.cluster.heartbeat(leading(false)).await.expect("is taken");
+    });
+
+    let volumes = reply.expect("plans").into_inner().volumes;
+    assert_eq!(Vec::from_iter(volumes.iter().map(|it| it.verdict.as_str())), ["lost"]);
+}
