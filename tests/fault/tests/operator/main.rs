@@ -35,9 +35,9 @@ fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
 
     let begun = Instant::now();
     let mut checked = || {
-        // A short run may draw no step that reads coded data.
+        // On a busy machine, a short run has few steps.
         let limit = |operator: &steps::Operator| {
-            if operator.has_read_coded_data() { time } else { time + EXTRA_TIME }
+            if operator.has_proven_enough() { time } else { time + EXTRA_TIME }
         };
         while begun.elapsed() < limit(&operator) {
             operator.step()?;

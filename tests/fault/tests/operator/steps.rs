@@ -112,11 +112,17 @@ impl Operator {
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
         let (_, step) = *STEPS.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
         self.count += 1;
+        self.add_coded_reader()?;
         self.change_fill()?;
         self.resume_coding()?;
         step(self)?;
         self.loans.sample(&self.guests, &self.site);
         self.guests.iter_mut().try_for_each(Guest::ensure_writes)
+    }
+
+    /// Whether the steps so far have met what its disks are for: coded data, or a lack of space.
+    pub(crate) fn has_proven_enough(&self) -> bool {
+        self.has_read_coded_data() && self.space.was_full_enough()
     }
 
     /// The last commands and their results.

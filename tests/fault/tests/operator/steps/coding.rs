@@ -12,6 +12,8 @@ pub(super) const READS: &str = "spline_chunkserver_coded_reads_total";
 const RESUME_CHANCE: f64 = 0.15;
 /// The fewest coded reads for 100 checked blocks. Far below the usual, because runs differ.
 const CODED_PERCENT_MIN: u64 = 2;
+/// While there are fewer, so many steps lie between two guests that are added to read coded data.
+const STEPS_PER_READER: u64 = 10;
 
 impl Operator {
     /// Called before each step. A refusal fails the run, which would go on without coded data.
@@ -20,12 +22,25 @@ impl Operator {
         if resumes { self.must(0, TURN_ON) } else { Ok(()) }
     }
 
+    /// Called before each step. The draws may start only mounts, which read from their caches.
+    pub(super) fn add_coded_reader(&mut self) -> anyhow::Result<()> {
+        if self.count % STEPS_PER_READER != 1 || self.has_read_coded_data() {
+            return Ok(());
+        }
+
+        let name = format!("coded-{}", self.count);
+        self.make_room()?;
+        self.must(0, TURN_ON)?;
+        self.must(0, &format!("volume create {name} 6M"))?;
+        self.export(&name, 0, "nbd")
+    }
+
     pub(super) fn coded_reads(&self) -> u64 {
         self.earlier_coded_reads + self.site.cluster.metric_of_all(READS) as u64
     }
 
     /// Whether enough of its reads were of coded data. True on disks that do not code.
-    pub(crate) fn has_read_coded_data(&self) -> bool {
+    pub(super) fn has_read_coded_data(&self) -> bool {
         !self.space.disks.are_coded()
             || self.coded_reads() * 100 > CHECKED.load(SeqCst) * CODED_PERCENT_MIN
     }

@@ -24,6 +24,8 @@ const DISCARDED_MIB: [u32; 3] = [0, 0, 16];
 /// The chances of a step to begin by filling the disks, or by freeing them.
 const FILL_CHANCE: f64 = 0.3;
 const FREE_CHANCE: f64 = 0.05;
+/// A run gets extra time until so many steps have begun on full disks.
+const STEPS_WITH_BALLAST_WANTED: u64 = 20;
 /// A disk has room again when it has lost its ballast.
 const ROOMY_PERCENT: u64 = 60;
 /// For so long a file server may not know that there is room again.
@@ -48,6 +50,11 @@ impl Space {
 
     pub(super) fn free_space(&self) -> Arc<FreeSpace> {
         Arc::clone(&self.free_space)
+    }
+
+    /// True on large disks.
+    pub(super) fn was_full_enough(&self) -> bool {
+        !self.disks.are_small() || self.steps_with_ballast >= STEPS_WITH_BALLAST_WANTED
     }
 
     pub(super) fn note_refusal(&mut self, why: &str) {
