@@ -473,19 +473,19 @@ impl Cluster {
     async fn learn(&self, leading: &[ReplicaReport]) {
         let commands =
             self.context.meta_log.peek(|state| news(state, &self.context.topology(), leading));
+
+        // Only a whole report shows missed deletions, so ask for it until they are in the log. That
+        // comes first, because a caller that gives up cancels the proposals.
+        for command in &commands {
+            if let Command::Salvage(SalvageCommand::Reclaim { copyset, .. }) = command {
+                self.context.topology().want_usage_again(*copyset);
+            }
+        }
+
         for command in commands {
             let name = command.name();
-            // Only a whole report shows missed deletions, and that is not repeated by itself.
-            let from_whole = match command {
-                Command::Salvage(SalvageCommand::Reclaim { copyset, .. }) => Some(copyset),
-                _ => None,
-            };
-
             if let Err(refusal) = self.context.meta_log.propose(command).await {
                 tracing::warn!(command = name, %refusal, "could not record what a leader reported");
-                if let Some(copyset) = from_whole {
-                    self.context.topology().want_usage_again(copyset);
-                }
             }
         }
     }

@@ -1,7 +1,8 @@
-//! A salvage of a copyset that has its quorum, and too few shards.
+//! What a salvage needs of the reports of leaders.
 
 use super::*;
 use spline_rpc::mds::salvage_client::SalvageClient;
+use spline_scheduler::salvage_plan::TERM_STEP;
 
 /// Long enough for a salvage that does not wait to give its verdict.
 const COUNTING: Duration = Duration::from_millis(200);
@@ -55,4 +56,22 @@ async fn a_salvage_waits_for_a_new_leader_to_count_its_stripes() {
 
     let volumes = reply.expect("plans").into_inner().volumes;
     assert_eq!(Vec::from_iter(volumes.iter().map(|it| it.verdict.as_str())), ["lost"]);
+}
+
+#[tokio::test]
+async fn the_whole_usage_is_asked_for_until_missed_deletions_are_logged() {
+    let mut lab = Lab::with(Config { replicas: 1, copysets: 1, ..config() }).await;
+    let newest_level = Level::newest().get();
+    let new = pb::RegisterRequest { newest_level, ..registration("store1", 7001, "z1") };
+    lab.cluster.register(new).await.expect("registers");
+    let volume_id = lab.create("a", GIB).await.expect("created").id;
+    lab.delete("a", false).await.expect("deleted");
+
+    let usage = vec![pb::VolumeUsage { volume_id, bytes: 1, coded_bytes: 0 }];
+    let copysets = vec![pb::CopysetReport { usage, ..leads(1, TERM_STEP, &[1]) }];
+    let request = pb::HeartbeatRequest { newest_level, copysets, ..heartbeat_of(1, 7001) };
+    for wanted in [vec![1], vec![]] {
+        let reply = lab.cluster.heartbeat(request.clone()).await.expect("is taken").into_inner();
+        assert_eq!((reply.usage_wanted, reply.reclaims.len()), (wanted, 1));
+    }
 }
