@@ -56,8 +56,8 @@ FIRST_TESTS = ((kind(lib) $(foreach name,$(LATER_PACKAGES),- package(=$(name))))
 	$(foreach name,$(FIRST_PROGRAMS),| binary(=$(name)))) - test(/$(LATER_MODULES)/)
 # The steps of make lint besides rustfmt. `make test-all LINTS=` leaves them out.
 LINTS ?= clippy,lint-scripts
-# The parts of make nightly, and the time after which a part is stopped. Parts that a comma joins run together; these mostly wait.
-PARTS ?= cluster rdma grey variants guests files nvme kubernetes,older failover,upgrade,openstack sim workflows
+# The parts of make nightly, and the time after which a part is stopped.
+PARTS ?= cluster grey variants guests files nvme kubernetes failover rdma openstack upgrade older sim workflows
 PART_LIMIT ?= 75m
 # For make soak: rounds of each fault test, the duration of each random schedule of faults, and the number of power cuts.
 ROUNDS ?= 30
@@ -218,8 +218,7 @@ tests-release:
 		--no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
 
 # Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
-NIGHTLY_STEPS = $(subst $(comma),$(comma)nightly-,$(PARTS:%=nightly-%))
-NIGHTLY_PARTS = $(subst $(comma), ,$(NIGHTLY_STEPS))
+NIGHTLY_PARTS = $(PARTS:%=nightly-%)
 NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests files nvme kubernetes failover)
 NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
 # These run Spline in emulated guests, where a debug build is too slow.
@@ -229,7 +228,7 @@ nightly: root toolchain
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
 		$(if $(filter $(NEEDS_RELEASED),$(NIGHTLY_PARTS)),released) \
 		$(if $(filter nightly-older,$(NIGHTLY_PARTS)),released-older) \
-		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) $(NIGHTLY_STEPS)
+		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) $(NIGHTLY_PARTS)
 
 optimised-programs: BINARIES += spline-csi
 optimised-programs: build
