@@ -12,7 +12,7 @@ pub(super) const READS: &str = "spline_chunkserver_coded_reads_total";
 const RESUME_CHANCE: f64 = 0.15;
 /// The fewest coded reads for 100 checked blocks. Far below the usual, because runs differ.
 const CODED_PERCENT_MIN: u64 = 2;
-/// While there are fewer, so many steps lie between two guests that are added to read coded data.
+/// While coded reads are below that share, a guest is added once in so many steps.
 const STEPS_PER_READER: u64 = 10;
 
 impl Operator {
