@@ -73,10 +73,8 @@ async fn a_new_leader_asks_for_all_usage_in_four_parts() {
 
 #[tokio::test]
 async fn a_new_cluster_has_the_newest_level_with_its_first_copysets() {
-    let mut lab = Lab::with(Config { replicas: 1, copysets: 1, ..config() }).await;
+    let mut lab = Lab::with_one_chunkserver().await;
     let newest_level = Level::newest().get();
-    let request = pb::RegisterRequest { newest_level, ..registration("store1", 7001, "z1") };
-    lab.cluster.register(request).await.expect("registers");
 
     let status = lab.status().await;
     assert_eq!((status.level, status.copysets.len()), (newest_level, 1));

@@ -64,6 +64,15 @@ impl Lab {
         Self::start(tempfile::tempdir().expect("directory"), config).await
     }
 
+    /// A new cluster with one copyset, on a chunkserver of this build.
+    async fn with_one_chunkserver() -> Self {
+        let mut lab = Self::with(Config { replicas: 1, copysets: 1, ..config() }).await;
+        let newest_level = Level::newest().get();
+        let request = pb::RegisterRequest { newest_level, ..registration("store1", 7001, "z1") };
+        lab.cluster.register(request).await.expect("registers");
+        lab
+    }
+
     async fn start(dir: TempDir, config: Config) -> Self {
         let config = Config { data_dir: dir.path().into(), ..config };
         let mut registry = Registry::default();

@@ -60,10 +60,8 @@ async fn a_salvage_waits_for_a_new_leader_to_count_its_stripes() {
 
 #[tokio::test]
 async fn the_whole_usage_is_asked_for_until_missed_deletions_are_logged() {
-    let mut lab = Lab::with(Config { replicas: 1, copysets: 1, ..config() }).await;
+    let mut lab = Lab::with_one_chunkserver().await;
     let newest_level = Level::newest().get();
-    let new = pb::RegisterRequest { newest_level, ..registration("store1", 7001, "z1") };
-    lab.cluster.register(new).await.expect("registers");
     let volume_id = lab.create("a", GIB).await.expect("created").id;
     lab.delete("a", false).await.expect("deleted");
 
