@@ -184,7 +184,14 @@ impl Cluster {
         let leading = self.record_report(&from, heartbeat);
 
         // Orders from old rows would cut new peers off, and create or delete the wrong replicas.
-        self.context.meta_log.peek(MetaState::require_recovered)?;
+        if let Err(refusal) = self.context.meta_log.peek(MetaState::require_recovered) {
+            // Old rows do not show missed deletions, so those reports are needed again.
+            for leader in leading.iter().filter(|it| salvage::may_show_missed_deletions(it)) {
+                self.context.topology().want_usage_again(leader.copyset);
+            }
+            return Err(refusal);
+        }
+
         self.learn(&leading).await;
         self.form_copysets().await;
         Ok(self.orders(&from))

@@ -1,6 +1,8 @@
 //! What a salvage needs of the reports of leaders.
 
 use super::*;
+use spline_mds::{Source, restore_with_key};
+use spline_rpc::mds::recovery_client::RecoveryClient;
 use spline_rpc::mds::salvage_client::SalvageClient;
 use spline_scheduler::salvage_plan::TERM_STEP;
 
@@ -72,4 +74,30 @@ async fn the_whole_usage_is_asked_for_until_missed_deletions_are_logged() {
         let reply = lab.cluster.heartbeat(request.clone()).await.expect("is taken").into_inner();
         assert_eq!((reply.usage_wanted, reply.reclaims.len()), (wanted, 1));
     }
+}
+
+#[tokio::test]
+async fn the_whole_usage_is_asked_for_again_if_it_came_during_a_recovery() {
+    let mut lab = Lab::with_one_chunkserver().await;
+    lab.create("a", GIB).await.expect("created");
+    let dir = lab.stop().await;
+    let config = Config { data_dir: dir.path().into(), replicas: 1, copysets: 1, ..config() };
+    restore_with_key(Source::Path(dir.path()), None, &config).await.expect("restored");
+    let mut lab = Lab::start(dir, config).await;
+
+    let since = |usage_from| pb::HeartbeatRequest {
+        newest_level: Level::newest().get(),
+        copysets: vec![pb::CopysetReport { usage_from, usage_to: 1, ..leads(1, TERM_STEP, &[1]) }],
+        ..heartbeat_of(1, 7001)
+    };
+    refused(lab.cluster.heartbeat(since(0)).await, Code::Unavailable, "was restored");
+
+    let (mut recovery, start) = (RecoveryClient::new(lab.channel.clone()), Instant::now());
+    while let Err(early) = recovery.accept_loss(pb::AcceptLossRequest { confirmed: true }).await {
+        assert!(start.elapsed() < LIMIT, "the recovery does not end: {early}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let reply = lab.cluster.heartbeat(since(1)).await.expect("is taken").into_inner();
+    assert_eq!(reply.usage_wanted, [1]);
 }

@@ -340,13 +340,18 @@ impl Cluster {
     }
 }
 
+/// Whether the copyset was once salvaged, and its leader reports all its volumes.
+pub(super) fn may_show_missed_deletions(leader: &ReplicaReport) -> bool {
+    leader.term >= TERM_STEP && leader.usage_from == 0
+}
+
 /// The deletions that the survivor of a salvage has missed, as its report of all its volumes shows.
 pub(super) fn missed_deletions(
     state: &MetaState,
     topology: &Topology,
     leader: &ReplicaReport,
 ) -> Option<Command> {
-    if leader.term < TERM_STEP || leader.usage_from != 0 {
+    if !may_show_missed_deletions(leader) {
         return None;
     }
 
