@@ -16,7 +16,8 @@ const CLAIMS: [&str; 3] = ["ext4", "xfs", "raw"];
 const REPLACEMENTS_MIN: usize = 3;
 const REPLACEMENTS_MAX: usize = 10;
 /// Runs until `/tmp/stop` exists. Then prints when each request has ended, in milliseconds, and how
-/// many nanoseconds it took. The rate leaves the emulated processor to the others.
+/// many nanoseconds it took. The rate leaves the emulated processor to the others. A clone may
+/// be made before the unmount, and then has only what was synced.
 const FIO: &str = "
     fio --output=/tmp/report --trigger-file=/tmp/stop --thread --size=1M --rw=randwrite --direct=1 \
         --verify=crc32c --verify_backlog=8 --verify_fatal=1 --time_based --runtime=1d --rate_iops=2 \
@@ -24,6 +25,7 @@ const FIO: &str = "
         --name=ext4 --filename=/ext4/file --fsync=4 --name=xfs --filename=/xfs/file --fsync=4
     sha256sum /ext4/file >/ext4/hash
     sha256sum /xfs/file >/xfs/hash
+    sync
     cut -d, -f1,2 /tmp/log_lat.*";
 
 /// The replacement of one pod. Times are seconds since 1970.
