@@ -37,7 +37,7 @@ pub(crate) async fn run(args: Doctor, global: &Global, output: Output) -> anyhow
     }
 
     let mut findings = Findings::default();
-    host::check(&mut findings).await;
+    host::check(&global.trust_dir, &mut findings).await;
     storage::check(&mut findings).await;
     fstab::check(&mut findings);
     peers::check(global, &mut findings).await;

@@ -7,15 +7,17 @@ use crate::setup::program;
 use crate::setup::{disks, services};
 use crate::ui::shell_quoting::quoted;
 use anyhow::Context;
+use spline_trust::HostDir;
 use std::fs;
+use std::path::Path;
 
 /// A chunkserver wants 3,072 with its default settings, and a gateway some for each guest.
 const OPEN_FILES_MIN: u64 = 4096;
 /// How the names of services begin that run a nebd, and may start at boot.
 const EXPORT_UNITS: [&str; 2] = ["spline-export@", "spline-nebd@"];
 
-pub(super) async fn check(findings: &mut Findings) {
-    if let Err(error) = check_services(findings).await {
+pub(super) async fn check(trust_dir: &Path, findings: &mut Findings) {
+    if let Err(error) = check_services(trust_dir, findings).await {
         findings.add("services", Err(error));
     }
     for unit in enabled_exports() {
@@ -25,17 +27,16 @@ pub(super) async fn check(findings: &mut Findings) {
     findings.add("clock", Ok(synchronisation()));
 }
 
-async fn check_services(findings: &mut Findings) -> anyhow::Result<()> {
+async fn check_services(trust_dir: &Path, findings: &mut Findings) -> anyhow::Result<()> {
     let mut units = Vec::from(
-        [
-            services::MDS,
-            services::GATEWAY,
-            services::WORKER,
-            services::FILE_SERVER,
-            services::AGENT,
-        ]
-        .map(String::from),
+        [services::MDS, services::GATEWAY, services::WORKER, services::FILE_SERVER]
+            .map(String::from),
     );
+    // On a confined host the agent ends at once, but the package may have enabled it.
+    let credentials = HostDir::new(trust_dir).load().ok().flatten();
+    if credentials.is_none_or(|it| it.host().prefix().is_none()) {
+        units.push(services::AGENT.to_owned());
+    }
     // The check of mounts reports a config that can not be read.
     let all = disks::all().unwrap_or_default();
     units.extend(all.iter().flat_map(|disk| disk.chunkservers.keys()).map(disks::Instance::unit));

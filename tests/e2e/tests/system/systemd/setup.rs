@@ -265,6 +265,26 @@ mod soak {
     }
 
     #[test]
+    fn doctor_misses_no_agent_on_a_host_for_mounts() -> anyhow::Result<()> {
+        let hosts = Hosts::boot(2)?;
+        let [first, second] = &hosts.all[..] else { anyhow::bail!("two hosts") };
+        first.sh("spline init --replicas 1 && spline disk add /dev/sdb")?;
+        first.sh("spline status --wait 2min && spline volume create disk0 1G")?;
+        let invitations = first.sh("spline host add host2 --role mount --prefix a/")?;
+        second.sh(hosts::invitation(&invitations, "host2")?)?;
+
+        // The package may do that, because it does not know the roles.
+        second.sh("systemctl enable spline-agent")?;
+        let said = second.sh("spline doctor || true")?;
+        ensure!(said.contains("io_uring") && !said.contains("spline-agent"), "{said}");
+
+        first.sh("systemctl stop spline-agent")?;
+        ensure_contains(&first.sh("spline doctor || true")?, "spline-agent.service does not run")?;
+        hosts.finish();
+        Ok(())
+    }
+
+    #[test]
     fn a_host_that_is_put_back_is_filled_again_and_doctor_says_why() -> anyhow::Result<()> {
         let hosts = Hosts::boot(3)?;
         follow_readme(&hosts, Interruptions::None, || Ok(()))?;
