@@ -369,6 +369,8 @@ impl Plan {
             copysets: draw(1..=2),
             level: Level::newest().get(),
             checkpoint_log: one_of(&["2M", "64M"]),
+            // A file server's write can reach 1 MiB here, and its entry must fit into a segment.
+            log_segment: "2M",
             faults_at_once: draw(1..=2),
             fault_pause_max: millis(one_of(&[1000, 3000])),
             step_pause_max: millis(5000),

@@ -19,6 +19,8 @@ const VERBOSE_CHARS: usize = 1000;
 
 /// The product's line before it writes a change of members to its log.
 pub(crate) const MEMBERS_APPENDED: &str = "members are appended";
+/// Its errors are the only place that says why a replica has stopped.
+const RAFT_CORE: &str = "openraft::core::raft_core";
 
 /// How much is printed. It changes nothing in the run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,6 +136,9 @@ impl Subscriber for ProductLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         if [log_audit::TARGET, stripe_audit::TARGET].contains(&metadata.target()) {
             return true;
+        }
+        if metadata.target() == RAFT_CORE {
+            return metadata.is_event() && *metadata.level() == Level::ERROR;
         }
 
         // Stalls wait for a line of the raft log.
