@@ -185,7 +185,7 @@ fn cold_data_survives_rollbacks_and_kills_and_the_store_ends_empty() {
 /// These seeds have found no bug.
 #[test]
 fn an_intruder_reaches_nothing_also_after_a_restore() {
-    reach_with(12_884_901_893..12_884_901_900, &["check.foreign_chunk", "check.found_tenant"]);
+    reach_with(12_884_901_902..12_884_901_913, &["check.foreign_chunk", "check.found_tenant"]);
 }
 
 /// These seeds have found no bug.
