@@ -32,9 +32,10 @@ async fn check_services(trust_dir: &Path, findings: &mut Findings) -> anyhow::Re
         [services::MDS, services::GATEWAY, services::WORKER, services::FILE_SERVER]
             .map(String::from),
     );
-    // On a confined host the agent ends at once, but the package may have enabled it.
-    let credentials = HostDir::new(trust_dir).load().ok().flatten();
-    if credentials.is_none_or(|it| it.host().prefix().is_none()) {
+    // On a confined host the agent ends at once, but the package may have enabled it. Only
+    // readable credentials tell whether the host is confined.
+    let credentials = HostDir::new(trust_dir).load();
+    if credentials.is_ok_and(|it| it.is_none_or(|it| it.host().prefix().is_none())) {
         units.push(services::AGENT.to_owned());
     }
     // The check of mounts reports a config that can not be read.

@@ -275,8 +275,10 @@ mod soak {
 
         // The package may do that, because it does not know the roles.
         second.sh("systemctl enable spline-agent")?;
-        let said = second.sh("spline doctor || true")?;
-        ensure!(said.contains("io_uring") && !said.contains("spline-agent"), "{said}");
+        for user in ["root", "nobody"] {
+            let said = second.sh(&format!("runuser -u {user} -- spline doctor || true"))?;
+            ensure!(said.contains("io_uring") && !said.contains("spline-agent"), "{user}: {said}");
+        }
 
         first.sh("systemctl stop spline-agent")?;
         ensure_contains(&first.sh("spline doctor || true")?, "spline-agent.service does not run")?;
