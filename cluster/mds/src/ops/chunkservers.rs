@@ -624,8 +624,36 @@ fn news(state: &MetaState, topology: &Topology, leading: &[ReplicaReport]) -> Ve
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::CodedCopyset;
+    use crate::Mds;
+    use crate::fixtures::{CodedCopyset, config_in, create_volume};
+    use spline_types::Epoch;
     use spline_types::coding::{CodingReport, ShardTable};
+
+    /// On one thread, so that the proposal cannot end within its first poll.
+    #[tokio::test]
+    async fn a_whole_report_is_asked_for_again_if_its_heartbeat_is_cancelled() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mds = Mds::start_without_services(config_in(dir.path())).await.expect("starts");
+        let leadership = mds.members.leaderships.current().await.expect("leads");
+        let (cluster, context) = (&leadership.cluster, &leadership.context);
+        let Ok(Answer::Volume(volume)) = context.meta_log.propose(create_volume("a")).await else {
+            panic!("no volume is created");
+        };
+        let delete = Command::DeleteVolume { volume, epoch: Epoch::new(0) };
+        context.meta_log.propose(delete).await.expect("deletes");
+
+        let leading = [CodedCopyset::leader_report(TERM_STEP, None, false)];
+        let whole = ReplicaReport { usage: vec![(volume, 1)], ..leading[0].clone() };
+        let heartbeat = Heartbeat { replicas: vec![whole], ..Heartbeat::default() };
+        context.topology().report(ChunkserverId::new(1), heartbeat, Instant::now());
+        assert!(!context.topology().wants_usage(leading[0].copyset));
+
+        let mut learning = Box::pin(cluster.learn(&leading));
+        assert!(futures_util::poll!(&mut learning).is_pending(), "it proposes the deletion");
+        drop(learning);
+        assert!(context.topology().wants_usage(leading[0].copyset));
+        mds.shutdown().await;
+    }
 
     #[test]
     fn a_leader_that_replays_its_log_does_not_take_the_table_of_shards_back() {

@@ -41,6 +41,25 @@ fn another_version(dir: &Path) -> anyhow::Result<String> {
     Ok(other)
 }
 
+/// Lets a single host, whose gateway runs, pass for a host of a cluster while the package is
+/// configured again: first without an agent, then with one.
+fn ensure_advice_for_a_cluster(machine: &Machine) -> anyhow::Result<()> {
+    const CREDENTIALS: &str = "/var/lib/spline/trust/host.pem";
+    let script = format!("/var/lib/dpkg/info/{PACKAGE}.postinst");
+    let configure = || machine.run(&script, &["configure", "0.2.0"]);
+    machine.run("install", &["-D", "/dev/null", CREDENTIALS])?;
+
+    let said = configure()?;
+    ensure!(said.contains("enable --now spline-agent") && !said.contains("all hosts"), "{said}");
+
+    machine.systemctl(&["enable", "spline-agent"])?;
+    let said = configure()?;
+    ensure!(said.contains("all hosts") && said.contains("instead: spline upgrade --this-host"));
+
+    machine.systemctl(&["disable", "spline-agent"])?;
+    machine.run("rm", &[CREDENTIALS]).map(drop)
+}
+
 /// Runs in an empty directory, with the repository as `$1` and the programs' names after it. The
 /// archive is unpacked with a strict umask, which must not reach the installed files.
 const ARCHIVE: &str = r#"
@@ -109,7 +128,7 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
     let config = std::fs::read(machine.path("/etc/spline/gateway.toml"))?;
     let said = install(&machine, dir.path())?;
     ensure!(
-        said.contains("spline upgrade --this-host"),
+        said.lines().any(|it| it == "spline upgrade --this-host") && !said.contains("spline-agent"),
         "says how the gateway is upgraded: {said}"
     );
     ensure!(processes()? == before, "an upgrade of the package restarts nothing");
@@ -124,6 +143,7 @@ fn the_package_is_installed_upgraded_under_a_guest_removed_and_purged() -> anyho
         "the new gateway serves"
     );
     loads.iter_mut().try_for_each(|load| load.wait_for_beats(BEATS))?;
+    ensure_advice_for_a_cluster(&machine)?;
 
     let said = machine.fails("dpkg", &["--remove", PACKAGE])?;
     ensure!(said.contains(NEBD), "names what still serves a guest: {said}");
