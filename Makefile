@@ -24,6 +24,7 @@ OBJCOPY ?= objcopy
 TARGET = $(or $(CARGO_TARGET_DIR),target)
 comma := ,
 RUST_VERSION = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+NODE_VERSION = $(shell cat .node-version)
 # Incremental compilation slows a cold build, and takes much space.
 export CARGO_INCREMENTAL ?= 0
 # With huge pages for its allocator, rustc is about 5 % faster.
@@ -80,13 +81,12 @@ OLDER ?= f350413f:5 d05b7a7:3 8c08398:0
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
-FUZZ_TOOLCHAIN ?= nightly
 FUZZ_TARGETS = nbd link ring wire wal virtqueue vhost_user inflight nvme files
 # Programs that `make test-all` uses, each with its Debian package. None of these packages may enable a service.
 TOOLS = nbdinfo:libnbd-bin nbdcopy:libnbd-bin qemu-img:qemu-utils qemu-io:qemu-utils fio:fio \
 	qemu-system-x86_64:qemu-system-x86 qemu-storage-daemon:qemu-system-common python3:python3 \
 	/usr/lib/python3/dist-packages/cryptography/__init__.py:python3-cryptography \
-	tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client npm:npm pip3:python3-pip shellcheck:shellcheck
+	tmux:tmux json_xs:libjson-xs-perl openssl:openssl nbd-client:nbd-client pip3:python3-pip shellcheck:shellcheck
 # Those that `make test-system`, `make nightly` and `make bench` use besides.
 SYSTEM_TOOLS = mmdebstrap:mmdebstrap depmod:kmod mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs systemd-nspawn:systemd-container ip:iproute2 nft:nftables \
 	nbdkit:nbdkit ceph-mon:ceph-mon ceph-osd:ceph-osd rbd:ceph-common radosgw:radosgw curl:curl chromium:chromium chromedriver:chromium-driver \
@@ -131,7 +131,7 @@ SEPARATE_DEBUG = @cd "$(TARGET)/release" && for name in $(BINARIES); do \
 .PHONY: demo check quick test test-all test-rest first-programs tests-first functions test-system test-release test-kubernetes test-programs sim sim-pgo bench soak released released-older upgrade broken fuzz fuzz-tools fmt deny \
 	lint rustfmt clippy lint-scripts lint-openstack test-openstack test-tools tests-default tests-driver tests-system tests-release release-tools release-programs guest-images \
 	nightly nightly-rdma nightly-tools optimised-programs prometheus nginx samba seaweedfs actionlint oidc-provider \
-	toolchain root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
+	toolchain node root nextest eslint schemathesis kubernetes-tools tools system-tools build paths install install-debug uninstall deb image dist dist-tools
 
 # With spline-features and --examples, the tests need no second build: see tests/features/Cargo.toml.
 demo: toolchain
@@ -429,19 +429,16 @@ dist-tools:
 
 # Fuzzes every parser of untrusted input. Each target of tests/fuzz runs under libFuzzer for FUZZ_SECONDS, starting with its seeds
 # and the corpus of earlier runs. Then the property tests run with more cases than in make test. The first failure ends the run; its
-# input is kept in tests/fuzz/artifacts.
+# input is kept in tests/fuzz/artifacts. RUSTC_BOOTSTRAP lets our usual compiler take the sanitizer's flags.
 fuzz: toolchain fuzz-tools
 	for target in $(FUZZ_TARGETS); do \
 		mkdir -p tests/fuzz/corpus/$$target; \
-		$(CARGO) +$(FUZZ_TOOLCHAIN) fuzz run --fuzz-dir tests/fuzz $$target tests/fuzz/corpus/$$target tests/fuzz/seeds/$$target -- \
+		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz $$target tests/fuzz/corpus/$$target tests/fuzz/seeds/$$target -- \
 			-max_total_time=$(FUZZ_SECONDS) -timeout=20 -print_final_stats=1 || exit 1; \
 	done
 	PROPTEST_CASES=$(CASES) $(CARGO) test --release --locked -p spline-link -p spline-wire -p spline-nebd -p spline-process -p spline-tree
 
-# libFuzzer needs a nightly compiler.
 fuzz-tools:
-	@$(CARGO) +$(FUZZ_TOOLCHAIN) --version >/dev/null 2>&1 || rustup toolchain install $(FUZZ_TOOLCHAIN) --profile minimal || \
-		{ echo "fuzzing needs a nightly compiler: rustup toolchain install $(FUZZ_TOOLCHAIN)"; exit 1; }
 	@$(CARGO) fuzz --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-fuzz || \
 		{ echo "fuzzing needs cargo-fuzz: cargo install --locked cargo-fuzz"; exit 1; }
 
@@ -478,16 +475,24 @@ nextest: toolchain
 	@command -v cargo-nextest >/dev/null || CARGO_PROFILE_DEV_DEBUG=0 \
 		$(CARGO) install --locked --debug --no-default-features --root "$(TOOLS_DIR)" cargo-nextest --version 0.9.143
 
+# For ESLint and the provider of OpenID Connect; a build does not need it.
+node:
+	@[ "$$(node -p 'parseInt(process.versions.node)' 2>/dev/null || echo 0)" -ge $(NODE_VERSION) ] || \
+		{ echo "the lints and the nightly run need Node.js $(NODE_VERSION) or later: install it from https://nodejs.org"; exit 1; }
+
+# Installs the packages $(2) of npm into the folder $(1), unless it has these versions.
+from_npm = @[ "$$(cat "$(1)/node_modules/.asked-for" 2>/dev/null)" = "$(2)" ] || { rm -rf "$(1)/node_modules" "$(1)"/package*.json && \
+	npm install --prefix "$(1)" --no-save --no-package-lock --ignore-scripts --no-audit --no-fund $(2) && \
+	echo "$(2)" >"$(1)/node_modules/.asked-for"; }
+
 # The provider of OpenID Connect at which the nightly run logs in to the console.
 export SPLINE_OIDC_DIR = $(TOOLS_DIR)/oidc
-oidc-provider: tools
-	@test -d "$(SPLINE_OIDC_DIR)/node_modules/oidc-provider" || npm install --prefix "$(SPLINE_OIDC_DIR)" --ignore-scripts --no-audit \
-		--no-fund oidc-provider@9.16.1
+oidc-provider: node
+	$(call from_npm,$(SPLINE_OIDC_DIR),oidc-provider@9.17.0)
 
-# Lints the console. Only this needs Node; a build does not.
-eslint: tools
-	@test -x "$(TOOLS_DIR)/node_modules/.bin/eslint" || npm install --prefix "$(TOOLS_DIR)" --ignore-scripts --no-audit --no-fund \
-		eslint@9.39.1 @eslint/js@9.39.1 globals@16.5.0
+# Lints the console.
+eslint: node
+	$(call from_npm,$(TOOLS_DIR),eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0)
 	cd api && NODE_PATH="$(TOOLS_DIR)/node_modules" "$(TOOLS_DIR)/node_modules/.bin/eslint" --max-warnings 0 console
 
 OPENSTACK = $(MAKE) -C integrations/openstack TOOLS_DIR="$(TOOLS_DIR)"

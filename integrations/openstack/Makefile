@@ -6,7 +6,7 @@ BIN_DIR ?= $(abspath ../../target/debug)
 # Runs only the tests whose names contain this text.
 TESTS ?=
 
-RUFF = 0.17.8
+RUFF = 0.17.9
 MYPY = 2.5.0
 CINDER = 29.0.0
 OS_BRICK = 7.3.0

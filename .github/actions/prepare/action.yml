@@ -1,5 +1,5 @@
 name: Prepare
-description: Installs cargo-nextest, and restores what an earlier run has compiled.
+description: Installs Node.js and cargo-nextest, and restores what an earlier run has compiled.
 inputs:
   cache:
     description: Name of the cache. Jobs that compile the same programs share a name.
@@ -7,6 +7,9 @@ inputs:
 runs:
   using: composite
   steps:
+    - uses: actions/setup-node@v5
+      with:
+        node-version-file: .node-version
     - uses: taiki-e/install-action@v2
       with:
         tool: cargo-nextest@0.9.143
