@@ -22,7 +22,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests use io_uring, loop devices, namespaces and /dev/shm.
       options: --init --privileged --shm-size=8g --volume=/dev:/dev
     steps:

@@ -17,7 +17,7 @@ jobs:
     # GitHub's limit. make nightly has a limit for each part.
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests use io_uring, loop devices, namespaces and /dev/shm.
       options: --init --privileged --shm-size=8g --volume=/dev:/dev
     steps:
@@ -44,7 +44,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

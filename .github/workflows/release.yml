@@ -18,7 +18,7 @@ jobs:
       contents: read
     container:
       # The oldest supported Debian, because the programs need the glibc of their build.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

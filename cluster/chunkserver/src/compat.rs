@@ -162,7 +162,8 @@ fn file_of(dir: &Path, id: ChunkId, is_incoming: bool) -> PathBuf {
 fn read_map(file: &File, id: ChunkId, first: u32) -> io::Result<Map> {
     let mut headers = [0; 2 * HEADER_BYTES];
     file.read_exact_at(&mut headers, 0)?;
-    let valid = headers.chunks_exact(HEADER_BYTES).filter_map(|header| decode_header(header, id));
+    let valid =
+        headers.as_chunks::<HEADER_BYTES>().0.iter().filter_map(|header| decode_header(header, id));
     let bits = match valid.max_by_key(|(generation, _)| *generation) {
         Some((_, bits)) => bits.to_vec(),
         // A new file, which was never written.
@@ -176,7 +177,7 @@ fn read_map(file: &File, id: ChunkId, first: u32) -> io::Result<Map> {
         }
     };
     let mut map = Map::default();
-    for (part, bits) in bits.chunks_exact(PART_BLOCKS as usize / 8).enumerate() {
+    for (part, bits) in bits.as_chunks::<{ PART_BLOCKS as usize / 8 }>().0.iter().enumerate() {
         let blocks = u16::from_le_bytes([bits[0], bits[1]]);
         if blocks != 0 {
             map.put(part, Slot(first + part as u32), blocks);

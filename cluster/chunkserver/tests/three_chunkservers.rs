@@ -398,10 +398,10 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
     mds.until("three vote", |state| state.memberships.contains(&vec![1, 2, 3]).then_some(())).await;
     assert!(state().memberships.iter().all(|members| members.len() != 2));
 
-    // Without 3, the voters 1 and 3 have no majority. So the change stops half way, and its leader
-    // ends there.
+    // The old and the new majority need not overlap, so this change has two halves. Without 3 it
+    // stops after the first, and its leader ends there.
     servers.remove(2).shutdown().await;
-    state().change = Some(pb::ChangeMembers { add: vec![], remove: vec![2] });
+    state().change = Some(pb::ChangeMembers { add: vec![], remove: vec![1, 2] });
     mds.until("both have logged the first half", |state| {
         let both = [state.reports.get(&1)?, state.reports.get(&2)?];
         let is_changing = both.iter().any(|report| report.leader && report.members.is_empty());
@@ -415,7 +415,7 @@ async fn members_change_at_once_and_a_half_done_change_is_completed_unasked() {
         servers.push(start(dir.path(), at, &address.to_string()).await);
     }
     let first = mds.until("members are reported", |state| state.memberships.first().cloned()).await;
-    assert_eq!(first, [1, 3]);
+    assert_eq!(first, [3]);
     assert_eq!(client.ask(ChunkOp::Read, 1, 0, 5, b"").await.expect("reads"), &b"hello"[..]);
     shut_down(&mut servers).await;
 }

@@ -120,7 +120,8 @@ impl<N: Network> Session<N> {
             let parts: Vec<bool> =
                 data.chunks(CHUNK_PART_BYTES as usize).map(|part| !is_zero(part)).collect();
             for (range, has_data) in runs(range.offset(), &parts) {
-                let data = Some(data.split_to(range.length() as usize)).filter(|_| has_data);
+                let data = data.split_to(range.length() as usize);
+                let data = has_data.then_some(data);
                 if is_open(range) {
                     sent += data.as_ref().map_or(0, |data| data.len() as u64);
                     copy_up(range, data).await?;

@@ -220,8 +220,9 @@ impl CachedRead {
     /// Keeps the blocks that were fetched, and returns the data.
     pub(crate) fn put(&self, blocks: Bytes) -> Bytes {
         // Copies, because a part of a reply would keep all of its buffer.
-        let copies =
-            Vec::from_iter(blocks.chunks_exact(BLOCK as usize).map(Bytes::copy_from_slice));
+        let copies = Vec::from_iter(
+            blocks.as_chunks::<{ BLOCK as usize }>().0.iter().map(|it| Bytes::copy_from_slice(it)),
+        );
         let mut state = self.cache.state.lock();
         self.keys().zip(copies).for_each(|(key, data)| state.put(key, data, self.cache.limit));
         self.range_in(blocks)

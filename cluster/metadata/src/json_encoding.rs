@@ -86,7 +86,9 @@ impl<'a> Deserialize<'a> for Hex {
         }
         let digit = |d: u8| (d as char).to_digit(16).map(|d| d as u8);
         text.as_bytes()
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
             .collect::<Option<Vec<u8>>>()
             .map(Hex)

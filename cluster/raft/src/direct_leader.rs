@@ -152,7 +152,7 @@ impl DirectLeader {
             let members = &raft.membership_config;
             let [voters] = &members.membership().get_joint_config()[..] else { return None };
             let is_settled = members.log_id() <= &raft.last_applied;
-            let has_learners = members.membership().learner_ids().next().is_some();
+            let has_learners = members.membership().non_write_voter_ids().next().is_some();
             if raft.state != ServerState::Leader || !is_settled || has_learners || voters.len() != 3
             {
                 return None;

@@ -17,6 +17,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use spline_types::lock::Mutex;
 use tokio::sync::Notify;
 
+use crate::apply_prefetch::Prefetch;
 use crate::audit::{self, Cause};
 use crate::direct_rules::{Reservation, Synced, Tally};
 use crate::log_store::{LogStore, READ_BYTES_MAX};
@@ -40,6 +41,7 @@ struct Shared {
     readable: Notify,
     /// Wakes the leader: it has new ids, its log has synced, or its reservation is closed.
     changed: Arc<Notify>,
+    prefetch: Arc<Prefetch>,
     metrics: Arc<Metrics>,
 }
 
@@ -119,12 +121,16 @@ impl LogEnd<'_> {
 
 impl DirectLog {
     pub(crate) fn new(store: LogStore, metrics: Arc<Metrics>) -> Self {
-        let (state, readable, changed) = Default::default();
-        Self { store, shared: Arc::new(Shared { state, readable, changed, metrics }) }
+        let (state, readable, changed, prefetch) = Default::default();
+        Self { store, shared: Arc::new(Shared { state, readable, changed, prefetch, metrics }) }
     }
 
     pub(crate) fn store(&self) -> &LogStore {
         &self.store
+    }
+
+    pub(crate) fn prefetch(&self) -> &Prefetch {
+        &self.shared.prefetch
     }
 
     /// The end of a follower's log, if `last` is its last entry.
@@ -291,11 +297,12 @@ impl RaftLogReader<TypeConfig> for DirectLog {
         self.store.read(start..end.min(readable), READ_BYTES_MAX).await
     }
 
+    /// openraft calls this only for the entries that it applies.
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
     ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
-        self.store.stream(self.store.bounds(&range))
+        Arc::clone(&self.shared.prefetch).read(&self.store, self.store.bounds(&range))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

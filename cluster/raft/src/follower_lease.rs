@@ -129,11 +129,6 @@ impl Promise {
         }
     }
 
-    /// The last leader that was heard to transfer its leadership.
-    pub(crate) fn released(&self) -> Option<LeaderId> {
-        self.state().released
-    }
-
     /// The core has answered a request for a vote. If it granted the vote, the vote is on disk.
     pub(crate) fn vote_ended(&self, forced: bool) {
         self.state().vote_ended(forced);

@@ -346,7 +346,12 @@ impl Group {
             durable: self.member.log.durable().as_ref().map(position),
             applied: raft.last_applied.as_ref().map(position).max(self.member.log.applied()),
             voters: raft.membership_config.voter_ids().map(NodeId).collect(),
-            learners: raft.membership_config.membership().learner_ids().map(NodeId).collect(),
+            learners: raft
+                .membership_config
+                .membership()
+                .non_write_voter_ids()
+                .map(NodeId)
+                .collect(),
             is_settled: raft.membership_config.log_id() <= &raft.last_applied,
             is_joint: raft.membership_config.membership().get_joint_config().len() > 1,
         }
@@ -451,7 +456,7 @@ impl Group {
     }
 
     /// Adds and removes members. New members first become learners and catch up by log or snapshot;
-    /// one joint change then gives them their vote. Returns when all is done, and waits for a new
+    /// one change then gives them their vote. Returns when all is done, and waits for a new
     /// member that can not be reached. Parts that are already done are skipped. A change that an
     /// earlier leader left half done is completed first. A leader that removes itself transfers
     /// leadership afterwards.

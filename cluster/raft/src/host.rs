@@ -146,9 +146,10 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
         // `checkpoints` decides about checkpoints and purges.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // `ticker` is the clock.
+        // `ticker` is the clock. A campaign that the core began by itself would break the promise
+        // of `follower_lease`, and pass `direct_gate`.
         enable_tick: false,
-        enable_elect: true,
+        enable_elect: false,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again. Otherwise entries that it had sent but not
         // synced could get a second meaning in the same term.

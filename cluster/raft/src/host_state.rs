@@ -165,7 +165,6 @@ impl HostState {
             group: id,
             acks: acks.clone(),
             receivers: receivers.clone(),
-            promise: promise.clone(),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
             batching: Batching { is_on: self.is_batching, followers: followers.clone() },

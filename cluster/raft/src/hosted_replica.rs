@@ -33,8 +33,8 @@ use crate::openraft_types::{
 use crate::vocabulary::{GroupId, NodeId};
 use spline_process::clock::Moment;
 
-/// A learner that is at most this many entries behind has caught up. It gets the rest during the
-/// joint change.
+/// A learner that is at most this many entries behind has caught up. It gets the rest while it
+/// becomes a voter.
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 
 /// The timing of elections and leases, the same on all nodes.
@@ -252,8 +252,7 @@ impl Member {
     /// stopped reading under its lease.
     pub(crate) async fn transfer(&self, request: TransferRequest) -> Result<(), String> {
         let leader = request.from_leader().leader_id;
-        // Noted before the core hears of it, because the core's requests for votes then name this
-        // leader.
+        // Noted first, because the core then campaigns at once.
         self.promise.release(leader);
         self.replica.handle_transfer(request).await
     }
@@ -296,7 +295,7 @@ impl Member {
         {
             return Err(self.withheld());
         }
-        request.leadership_transfer = forced;
+        request.leadership_transfer_from = forced.then_some(followed);
         let (candidate_has, before) = (request.last_log_id, self.log.last());
         let answer = self.replica.vote(request).await;
         debug_assert!(

@@ -14,13 +14,14 @@
 //! `host` is the user's handle of `host_state`, which owns a `hosted_replica` for each group.
 //! `receiver` (limited by `request_quota`) and `heartbeats` bring them the messages of peers.
 //! `ticker` is their clock, `follower_lease` what followers have promised their leader.
-//! `held_commit` lets followers apply in batches.
+//! `held_commit` lets followers apply in batches; `apply_prefetch` limits what waits for that.
 //! `leader_transfer` gives up leaderships if the host's `host_health` is bad. `checkpoints` keeps
 //! logs short. `network::snapshot` sends whole states to `inbound_snapshot`. `sole_member` lets a
 //! group go on without its quorum. `blob_store` is where the log leaves large data, a `blob`, to
 //! the user. `codec` has the encodings, `openraft_types` and `async_runtime` openraft's parameters.
 //! `vocabulary` and `error` are the vocabulary. `audit` tells the simulation what happens.
 
+mod apply_prefetch;
 mod async_runtime;
 mod audit;
 mod blob;

@@ -32,14 +32,14 @@ use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
     RaftNetworkFactory,
 };
-use openraft::raft::{SnapshotResponse, StreamAppendResult, TransferLeaderResponse};
+use openraft::raft::{SnapshotResponse, TransferLeaderResponse};
 
 use crate::audit::Cause;
 use crate::codec::message::{Reply, Request, To};
 use crate::direct_log::DirectLog;
-use crate::follower_lease::Promise;
 use crate::openraft_types::{
-    AppendRequest, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResult, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest,
+    VoteResponse,
 };
 use crate::state_machine::adapter::SnapshotData;
 use crate::vocabulary::{GroupId, NodeId};
@@ -50,7 +50,7 @@ use peers::{Peer, Peers};
 /// Pause of a replication stream after errors.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// How long a replication stream waits for a peer that is away before it reports an error. openraft
-/// tries again at once and logs two lines each time. It also purges no log that the stream may need
+/// soon tries again and logs two lines each time. It also purges no log that the stream may need
 /// before the stream has ended.
 const AWAY_LIMIT: Duration = Duration::from_secs(1);
 /// As above, for a snapshot. This is longer, because no log is kept for the peer meanwhile.
@@ -63,7 +63,6 @@ pub(crate) struct Factory {
     pub(crate) group: GroupId,
     pub(crate) acks: Arc<Acks>,
     pub(crate) receivers: Arc<snapshot::Receivers>,
-    pub(crate) promise: Arc<Promise>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) throttle: Arc<snapshot::Throttle>,
     pub(crate) batching: Batching,
@@ -76,7 +75,6 @@ pub(crate) struct Client {
     to: To,
     acks: Arc<Acks>,
     receivers: Arc<snapshot::Receivers>,
-    promise: Arc<Promise>,
     peer: Arc<Peer>,
     peers: Arc<Peers>,
     throttle: Arc<snapshot::Throttle>,
@@ -94,7 +92,6 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             to: To { group: self.group, node: NodeId(target) },
             acks: self.acks.clone(),
             receivers: self.receivers.clone(),
-            promise: self.promise.clone(),
             peer: self.peers.peer(NodeId(target).host()),
             peers: self.peers.clone(),
             throttle: self.throttle.clone(),
@@ -148,11 +145,8 @@ impl NetStreamAppend<TypeConfig> for Client {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
@@ -165,9 +159,7 @@ impl NetStreamAppend<TypeConfig> for Client {
                 return Ok(stream::iter([Ok(Ok(heartbeat.prev_log_id))]).boxed());
             }
 
-            // openraft pauses between attempts only once it has requests to send, and here there
-            // are none yet. Without this wait it would try again at once for as long as the peer is
-            // away.
+            // Without this wait, openraft would log each attempt for as long as the peer is away.
             let link = self.peer.link_within(AWAY_LIMIT).await.map_err(unreachable)?;
             let metrics = self.peers.metrics.clone();
             let acks = self.acks.clone();
@@ -181,8 +173,11 @@ impl NetStreamAppend<TypeConfig> for Client {
                 }
                 answer => answer,
             });
-            let answers: BoxStream<'s, _> = Box::pin(answers);
-            Ok(answers)
+            if self.is_for_heartbeats {
+                // openraft sends the peer no other heartbeat until this stream ends.
+                return Ok(answers.take_until(tokio::time::sleep(option.hard_ttl())).boxed());
+            }
+            Ok(answers.boxed())
         })
     }
 }
@@ -193,8 +188,7 @@ impl NetVote<TypeConfig> for Client {
         rpc: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RpcError> {
-        // openraft says that a leader asked for this vote, but not which one.
-        let transfer_from = self.promise.released().filter(|_| rpc.leadership_transfer);
+        let transfer_from = rpc.leadership_transfer_from.map(|vote| vote.leader_id);
         self.ask_vote(Request::Vote { request: rpc, transfer_from }, option.hard_ttl()).await
     }
 
@@ -287,7 +281,6 @@ mod tests {
             group: GroupId(1),
             acks: Arc::default(),
             receivers: Arc::default(),
-            promise: Arc::new(Promise::new(BACKOFF, None)),
             peers: Arc::new(Peers::new(Identity::default(), Role::Chunkserver, metrics)),
             throttle: Arc::new(snapshot::Throttle::new(0)),
             batching: Batching::default(),
@@ -330,7 +323,6 @@ mod tests {
         factory.peers.set_addresses([(HostId(2), address)].into());
 
         let leader = LeaderId { term: 5, node_id: 3 };
-        factory.promise.release(leader);
         let mut client = factory.new_client(2, &EmptyNode::new()).await;
 
         let limit = Duration::from_secs(20);
@@ -357,9 +349,9 @@ mod tests {
         };
 
         let ask = async {
-            for leadership_transfer in [true, false] {
+            for from in [Some(Vote { leader_id: leader, committed: true }), None] {
                 let mut request = VoteRequest::new(vote, None);
-                request.leadership_transfer = leadership_transfer;
+                request.leadership_transfer_from = from;
                 client.vote(request, RPCOption::new(limit)).await.expect("is answered");
             }
         };

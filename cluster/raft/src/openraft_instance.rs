@@ -13,17 +13,15 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError as OpenraftError};
 use openraft::impls::EmptyNode;
-use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, LinearizerOption, Raft, Snapshot};
 
 use crate::direct_gate::Gate;
 use crate::error::RaftError;
 use crate::openraft_types::{
-    AppendRequest, LeaderId, MetricsReceiver, Proposed, Proposer, SnapshotMeta, TransferRequest,
-    TypeConfig, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResult, LeaderId, MetricsReceiver, Proposed, Proposer, SnapshotMeta,
+    TransferRequest, TypeConfig, Vote, VoteRequest, VoteResponse,
 };
 use crate::proposal_quota::EntryCommand;
 use crate::state_machine::SnapshotSink;
@@ -34,10 +32,7 @@ use crate::state_machine::adapter::{SharedAdapter, SnapshotData};
 pub(crate) trait Replica: Send + Sync {
     fn metrics(&self) -> MetricsReceiver;
     fn gate(&self) -> &Gate;
-    fn append(
-        &self,
-        request: AppendRequest,
-    ) -> BoxFuture<'_, Result<AppendEntriesResponse<TypeConfig>, String>>;
+    fn append(&self, request: AppendRequest) -> BoxFuture<'_, Result<AppendResult, String>>;
     fn vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
     fn pre_vote(&self, request: VoteRequest) -> BoxFuture<'_, Result<VoteResponse, String>>;
     fn handle_transfer(&self, request: TransferRequest) -> BoxFuture<'_, Result<(), String>>;
@@ -98,14 +93,11 @@ impl Replica for Instance {
         &self.gate
     }
 
-    fn append(
-        &self,
-        request: AppendRequest,
-    ) -> BoxFuture<'_, Result<AppendEntriesResponse<TypeConfig>, String>> {
+    fn append(&self, request: AppendRequest) -> BoxFuture<'_, Result<AppendResult, String>> {
         Box::pin(async move {
             let (pass, leader) = (self.gate.enter_append(request.vote), request.vote.leader_id);
             let answer = self.raft.append_entries(request).await.map_err(|e| e.to_string())?;
-            if matches!(answer, AppendEntriesResponse::Success) {
+            if answer.is_ok() {
                 pass.accepted(leader);
             }
             Ok(answer)
@@ -180,19 +172,7 @@ impl Replica for Instance {
     fn add_learner(&self, node: u64) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             let added = self.raft.add_learner(node, EmptyNode::new(), true).await;
-            let added = added.map_err(|e| RaftError::Refused(e.to_string()))?.log_id;
-            // openraft only counts entries. If the log is short, it is content with a learner that
-            // has not even its snapshot.
-            let is_filled = |raft: &openraft::RaftMetrics<TypeConfig>| {
-                let has = raft.replication.as_ref().and_then(|peers| peers.get(&node));
-                has.is_none_or(|has| *has >= Some(added))
-            };
-            let filled = self
-                .raft
-                .wait(None)
-                .metrics(is_filled, "the learner has the entry that added it")
-                .await;
-            filled.map(drop).map_err(|e| RaftError::Stopped(e.to_string()))
+            added.map(drop).map_err(|e| RaftError::Refused(e.to_string()))
         })
     }
 
@@ -277,7 +257,7 @@ impl Replica for Instance {
     fn gone(&self) -> BoxFuture<'static, ()> {
         // The core owns the sender, so the channel closes when the core ends. Unlike other channels
         // this one does not change with every entry.
-        let mut changes = self.raft.server_metrics();
+        let mut changes = self.raft.watch_vote_progress();
         Box::pin(async move { while changes.changed().await.is_ok() {} })
     }
 }

@@ -113,6 +113,8 @@ pub(crate) enum EntryKind {
     Bundle,
     /// It only reserves its log id, and is never logged or sent. See `direct_rules`.
     Placeholder,
+    /// It is committed, and was left in the log to save memory. See `apply_prefetch`.
+    Omitted,
 }
 
 impl EntryCommand {

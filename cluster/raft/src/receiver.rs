@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use spline_wire::{Frame, FrameSender};
 
 use crate::codec::message::{NEEDED, Reply, Request, TURN_ITEM};
@@ -111,21 +111,18 @@ async fn execute(member: &Arc<Member>, request: Request) -> Reply {
             }
 
             match answer {
-                Ok(AppendEntriesResponse::Success) => {
+                Ok(Ok(_)) => {
                     if member.promise.accepted(leader, true, begun) {
                         Reply::Appended
                     } else {
                         Reply::Refused("a vote for another leader is under way".to_owned())
                     }
                 }
-                Ok(AppendEntriesResponse::PartialSuccess(_)) => {
-                    Reply::Refused("append was cut short".to_owned())
-                }
-                Ok(AppendEntriesResponse::Conflict) => {
+                Ok(Err(AppendError::Conflict { .. })) => {
                     member.promise.accepted(leader, false, begun);
                     Reply::Conflict
                 }
-                Ok(AppendEntriesResponse::HigherVote(vote)) => Reply::HigherVote(vote),
+                Ok(Err(AppendError::HigherVote(vote))) => Reply::HigherVote(vote),
                 Err(reason) => Reply::Refused(reason),
             }
         }

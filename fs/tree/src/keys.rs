@@ -73,7 +73,7 @@ pub(crate) enum RowId<'a> {
 impl<'a> RowId<'a> {
     /// What all keys of its table begin with. Ends with a letter.
     fn prefix(self) -> Key {
-        let table = |letter| Key::from_slice(&[letter]);
+        let table = |letter| Key::from(&[letter]);
         let nested = |outer, number, inner| {
             let mut key = table(outer);
             put_number(&mut key, number);
@@ -116,7 +116,7 @@ impl<'a> RowId<'a> {
         let mut key = self.prefix();
         match self {
             Self::Header | Self::Tier | Self::Target(_) => {}
-            Self::Name { name, .. } | Self::Xattr { name, .. } => key.extend_from_slice(name),
+            Self::Name { name, .. } | Self::Xattr { name, .. } => key.extend(name),
             Self::FreeBySize { length, end } => {
                 put_number(&mut key, length);
                 put_number(&mut key, end);
@@ -231,7 +231,7 @@ impl<'a> RowId<'a> {
 fn put_number(key: &mut Key, number: u64) {
     let digits = &number.to_be_bytes()[(number.leading_zeros() / u8::BITS) as usize..];
     key.push(digits.len() as u8);
-    key.extend_from_slice(digits);
+    key.extend(digits);
 }
 
 fn split_number(bytes: &[u8]) -> Decoded<(u64, &[u8])> {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// The key of a row. The empty key is the file server's, and belongs to no table.
-pub type Key = SmallVec<[u8; 32]>;
+pub type Key = SmallVec<u8, 32>;
 /// Changed rows. `None` deletes a row.
 pub type Changes = BTreeMap<Key, Option<Bytes>>;
 /// Rows in the order of their keys.

@@ -29,7 +29,7 @@ impl Region {
     fn new(memory: SharedMemory) -> Option<Self> {
         let more = |count: usize| (count < REGIONS_IN_ALL_MAX).then_some(count + 1);
         REGIONS
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .ok()
             .map(|_| Self(Arc::new(memory)))
     }
@@ -109,7 +109,7 @@ pub(crate) fn vanished(volume: &dyn Display) -> Fault {
 /// The data of one request. Its memory stays mapped as long as this exists.
 pub(crate) struct SharedData {
     regions: Arc<Regions>,
-    pieces: SmallVec<[Piece; 2]>,
+    pieces: SmallVec<Piece, 2>,
     len: usize,
 }
 

@@ -48,7 +48,7 @@ impl Limits {
             let bytes = inflight % ONE_REQUEST + weight % ONE_REQUEST;
             (requests <= self.requests_max && bytes <= self.bytes_max).then(|| inflight + weight)
         };
-        self.inflight.fetch_update(Ordering::SeqCst, Ordering::SeqCst, with_one_more).is_ok()
+        self.inflight.try_update(Ordering::SeqCst, Ordering::SeqCst, with_one_more).is_ok()
     }
 
     fn wait(&self, weight: u64) -> oneshot::Receiver<Permit> {

@@ -62,8 +62,10 @@ checked_text!(
     ClientName,
     is_name,
     "a client's name",
-    format_args!("use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', starting with a \
-                  letter or digit")
+    format_args!(
+        "use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', starting with a \
+                  letter or digit"
+    )
 );
 
 checked_text!(

@@ -43,7 +43,7 @@ pub fn decode(bytes: &[u8], asked: u64) -> Result<Vec<Extent>, LinkError> {
     within("extents", count as u64, EXTENTS_MAX as u64)?;
     let mut covered = 0u64;
     let mut extents = Vec::with_capacity(count);
-    for entry in bytes.chunks_exact(EXTENT_BYTES) {
+    for entry in bytes.as_chunks::<EXTENT_BYTES>().0 {
         let length = u64_at(entry, 0);
         let flags = u32_at(entry, 8);
         zero("extent_flags", u64::from(flags & !(FLAG_HOLE | FLAG_ZERO)))?;

@@ -41,7 +41,7 @@ async fn usual_address(
     let ip = match advertise {
         _ if !has_joined => None,
         // It may be that of a router or a proxy.
-        Some(advertise) => Some(any(advertise.ip())).filter(|_| !advertise.ip().is_loopback()),
+        Some(advertise) => (!advertise.ip().is_loopback()).then(|| any(advertise.ip())),
         None => towards(mds).await,
     };
     (ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port).into()

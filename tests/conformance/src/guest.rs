@@ -502,7 +502,7 @@ impl Guest {
         )?;
         // struct QueueRegionSplit: 16 bytes, then 16 for each descriptor. The first of these is its
         // in-flight flag.
-        let flags = bytes[16..].chunks_exact(16).take(usize::from(area.queue_size));
+        let flags = bytes[16..].as_chunks::<16>().0.iter().take(usize::from(area.queue_size));
         Ok((0..).zip(flags).filter(|(_, state)| state[0] == 1).map(|(head, _)| head).collect())
     }
 

@@ -29,7 +29,7 @@ pub const MIB: u64 = 1 << 20;
 /// Bytes that depend on the offset and the seed.
 pub fn pattern(seed: u64, offset: u64, bytes: usize) -> Vec<u8> {
     let mut out = vec![0; bytes.next_multiple_of(8)];
-    for (at, word) in out.chunks_exact_mut(8).enumerate() {
+    for (at, word) in out.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let z = (seed ^ (offset + at as u64 * 8)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         word.copy_from_slice(&(z ^ (z >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9).to_le_bytes());
     }

@@ -22,7 +22,8 @@ pub fn find(
     for slab in fs::read_dir(cluster.data_dir(chunkserver).join("pool"))? {
         let slab = slab?.path();
         let content = fs::read(&slab)?;
-        if let Some(position) = content.chunks_exact(block::BYTES).position(|found| found == bytes)
+        if let Some(position) =
+            content.as_chunks::<{ block::BYTES }>().0.iter().position(|found| found == bytes)
         {
             return Ok(Some((slab, (position * block::BYTES) as u64)));
         }
@@ -55,7 +56,7 @@ pub fn rot(cluster: &Cluster, chunkserver: usize, blocks: &[Vec<u8>]) -> anyhow:
         };
         let mut content = Vec::new();
         file.read_to_end(&mut content)?;
-        for (position, found) in content.chunks_exact(block::BYTES).enumerate() {
+        for (position, found) in content.as_chunks::<{ block::BYTES }>().0.iter().enumerate() {
             if blocks.iter().any(|block| block == found) {
                 file.write_all_at(&[found[100] ^ 4], (position * block::BYTES + 100) as u64)?;
                 count += 1;

@@ -161,7 +161,7 @@ impl Lane {
     fn read(&mut self, client: &mut Connection, blocks: Range<usize>) -> anyhow::Result<()> {
         let (offset, length) = self.range_of(&blocks);
         let data = client.read(offset, length)?;
-        for (number, bytes) in blocks.zip(data.chunks_exact(block::BYTES)) {
+        for (number, bytes) in blocks.zip(data.as_chunks::<{ block::BYTES }>().0) {
             let version =
                 block::read(self.first + number as u64, bytes).map_err(anyhow::Error::msg)?;
             self.history.read(number, version).map_err(anyhow::Error::msg)?;

@@ -41,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
     let mut gateway = GatewayEnd::new(memory.clone(), PLACES, Position::default()).expect("ours");
     let mut pieces = Vec::new();
     let mut taken: Vec<RequestId> = Vec::new();
-    for step in bytes.chunks_exact(10) {
+    for step in bytes.as_chunks::<10>().0 {
         let value = u64::from_le_bytes(step[2..].try_into().expect("eight"));
         match step[0] % 8 {
             // The counters in the header: close to their real values, or anything.

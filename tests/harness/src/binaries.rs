@@ -73,12 +73,19 @@ pub fn trusted_copy(binary: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(copy)
 }
 
-/// `target/debug` or `target/release`: the parent of `deps`, which contains the running test.
+/// `target/debug` or `target/release`. A program lies in it, and a test in
+/// `build/PACKAGE/HASH/out` below it.
 fn profile_dir() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("can not tell where this test lies")?;
-    let dir = own.parent().context("a test lies in a directory")?;
-    let dir = if dir.ends_with("deps") { dir.parent().unwrap_or(dir) } else { dir };
-    Ok(dir.to_owned())
+    let mut above = own.ancestors().skip(1).peekable();
+    let is_test = above.peek().is_some_and(|dir| dir.ends_with("out"));
+    if is_test {
+        above.find(|dir| dir.ends_with("build"));
+    }
+    above
+        .next()
+        .map(Path::to_owned)
+        .with_context(|| format!("not in a target directory: path={}", own.display()))
 }
 
 fn build(name: &str, dir: &Path) -> anyhow::Result<()> {

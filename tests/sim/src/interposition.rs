@@ -32,6 +32,7 @@ macro_rules! interpose {
 }
 
 mod file_io;
+#[expect(invalid_runtime_symbol_definitions, reason = "Linux passes `open` its mode as usual")]
 mod paths;
 mod sockets;
 mod streams;

@@ -33,6 +33,11 @@ impl Graph {
         let output = Command::new(cargo)
             .args(["metadata", "--format-version=1", "--locked", "--manifest-path"])
             .arg(root.join("Cargo.toml"))
+            // As in deny.toml. Crates for other systems are never built.
+            .args(
+                ["x86_64", "aarch64"]
+                    .map(|cpu| format!("--filter-platform={cpu}-unknown-linux-gnu")),
+            )
             .output()?;
         ensure!(
             output.status.success(),

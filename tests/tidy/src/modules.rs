@@ -29,9 +29,10 @@ const ORDERS: &[(&str, &str)] = &[
         "cluster/raft/src/",
         "host leader_transfer ticker host_state group checkpoints heartbeats receiver \
          request_quota hosted_replica sole_member proposal_rounds direct_leader network \
-         inbound_snapshot openraft_instance direct_gate state_machine direct_log log_store audit \
-         direct_rules entry_bundle codec held_commit follower_lease host_health openraft_types \
-         proposal_quota wal blob_store metrics error vocabulary blob async_runtime",
+         inbound_snapshot openraft_instance direct_gate state_machine direct_log apply_prefetch \
+         log_store audit direct_rules entry_bundle codec held_commit follower_lease host_health \
+         openraft_types proposal_quota wal blob_store metrics error vocabulary blob \
+         async_runtime",
     ),
     (
         "fs/client/src/",

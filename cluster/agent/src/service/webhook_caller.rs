@@ -103,7 +103,7 @@ impl WebhookCaller {
             host.as_deref().unwrap_or("this host")
         );
         let cause = Cause { id: "no_leader".into(), text, is_critical: true, is_muted: false };
-        let causes = Vec::from_iter(Some(cause).filter(|_| !has_answered));
+        let causes = Vec::from_iter((!has_answered).then_some(cause));
         self.missing_leader.notifier.observe(&causes, Instant::now());
     }
 

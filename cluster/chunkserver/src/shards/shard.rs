@@ -295,6 +295,6 @@ fn are_neighbours(slot: &Slot, next: &Slot) -> bool {
 }
 
 fn checksums(id: FragmentId, first: u32, data: &[u8]) -> impl Iterator<Item = u32> {
-    let blocks = (first..).zip(data.chunks_exact(BLOCK));
+    let blocks = (first..).zip(data.as_chunks::<BLOCK>().0);
     blocks.map(move |(block, bytes)| of_fragment_block(id, block, bytes))
 }

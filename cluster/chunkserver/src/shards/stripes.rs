@@ -96,7 +96,7 @@ impl Stripes<'_> {
         }
 
         let spans = (0..).zip(spans).filter_map(|(fragment, span)| Some((fragment, span?)));
-        let spans: SmallVec<[_; DATA_FRAGMENTS]> = spans.collect();
+        let spans: SmallVec<_, DATA_FRAGMENTS> = spans.collect();
         let read = |(fragment, span): &(usize, Range<u32>)| {
             self.read_span(stripe.id, *fragment, span.clone())
         };

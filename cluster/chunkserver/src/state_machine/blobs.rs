@@ -104,7 +104,7 @@ impl BlobStore for LargeWrites {
             let (chunk, _, first) = whole_parts(command)?;
             let slots = self.take_slots(chunk, first, range.len() / PART)?;
             let first_block = first as u32 * PART_BLOCKS;
-            let blocks = (first_block..).zip(command.payload[range.clone()].chunks_exact(BLOCK));
+            let blocks = (first_block..).zip(command.payload[range.clone()].as_chunks::<BLOCK>().0);
             let sums =
                 blocks.map(|(block, bytes)| checksum::of_block(chunk, block, bytes)).collect();
             let slabs = Arc::clone(&self.io.slabs);
@@ -193,7 +193,7 @@ impl Blob for Parts {
 
         let data = data.freeze();
         let first = self.first as u32 * PART_BLOCKS;
-        let mut blocks = (first..).zip(data.chunks_exact(BLOCK)).zip(&self.sums);
+        let mut blocks = (first..).zip(data.as_chunks::<BLOCK>().0).zip(&self.sums);
         let is_sound = blocks
             .all(|((block, bytes), sum)| checksum::of_block(self.chunk, block, bytes) == *sum);
         if is_sound && !data.is_empty() { Ok(data) } else { Err(damaged()) }

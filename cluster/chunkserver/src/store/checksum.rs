@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 pub use spline_disk::crc32c;
 
 /// Checksums of neighbouring blocks. Those of one part need no allocation.
-pub type Sums = SmallVec<[u32; 16]>;
+pub type Sums = SmallVec<u32, 16>;
 
 /// A block of zeros.
 pub static ZERO_BLOCK: [u8; CHUNK_BLOCK_BYTES as usize] = [0; CHUNK_BLOCK_BYTES as usize];

@@ -317,8 +317,8 @@ impl Map {
     }
 
     /// Returns the runs of a range of blocks in the slots, which cover it exactly.
-    pub fn slot_runs(&self, blocks: Range<u32>) -> SmallVec<[Run; 1]> {
-        let mut runs = SmallVec::<[Run; 1]>::new();
+    pub fn slot_runs(&self, blocks: Range<u32>) -> SmallVec<Run, 1> {
+        let mut runs = SmallVec::<Run, 1>::new();
         for part in parts_of(&blocks) {
             let layout = self.layout(part);
             for block in within(part, &blocks).0 {

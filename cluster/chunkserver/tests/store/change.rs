@@ -104,8 +104,11 @@ impl Change {
         }
         // Then all versions of a block have the same checksum.
         if unit >= BLOCK && rng.random() {
-            for (body, sum) in
-                payload.chunks_exact_mut(BLOCK as usize).filter_map(<[u8]>::split_last_chunk_mut)
+            for (body, sum) in payload
+                .as_chunks_mut::<{ BLOCK as usize }>()
+                .0
+                .iter_mut()
+                .filter_map(|it| it.split_last_chunk_mut())
             {
                 *sum = crc32c(body).to_le_bytes();
             }

@@ -242,10 +242,10 @@ impl Volume {
         let first = ChunkId { volume: self.id, index: ChunkIndex::default() };
         for older in self.living.iter().filter(|older| **older < era) {
             let diff = crate::wait(shared.store.diff(first, *older, era));
-            for number in 0..2 {
+            let [old, new] = [older, &era].map(|era| &self.snapshots[era].data);
+            for (number, (old, new)) in old.iter().zip(new).enumerate() {
                 let listed = diff.iter().find(|chunk| chunk.index.get() as usize == number);
-                let [old, new] = [older, &era]
-                    .map(|era| self.snapshots[era].data[number].chunks(BLOCK as usize));
+                let [old, new] = [old, new].map(|data| data.chunks(BLOCK as usize));
                 for (block, (old, new)) in CloneBitmap::blocks_of(window()).zip(old.zip(new)) {
                     ensure!(
                         old == new || listed.is_some_and(|chunk| chunk.blocks.has(block)),

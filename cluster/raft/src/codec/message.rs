@@ -270,13 +270,13 @@ fn heartbeats(payload: &[u8]) -> Result<Vec<Heartbeat>, DecodeError> {
     {
         return Err(DecodeError::Value { what: "beats", value: payload.len() as u64 });
     }
-    let heartbeat = |bytes| {
+    let heartbeat = |bytes: &[u8; HEARTBEAT_BYTES]| {
         let mut reader = Reader(bytes);
         let to = to(&mut reader)?;
         let leader = NodeId(reader.u64("leader")?);
         Ok(Heartbeat { to, leader, term: reader.u64("term")?, committed: reader.u64("committed")? })
     };
-    payload.chunks_exact(HEARTBEAT_BYTES).map(heartbeat).collect()
+    payload.as_chunks::<HEARTBEAT_BYTES>().0.iter().map(heartbeat).collect()
 }
 
 fn put_numbers(payload: &mut Vec<Bytes>, numbers: impl ExactSizeIterator<Item = u32>) {
@@ -289,8 +289,7 @@ fn numbers(payload: &[u8], what: &'static str, most: usize) -> Result<Vec<u32>, 
     if !payload.len().is_multiple_of(4) || payload.len() / 4 > most {
         return Err(DecodeError::Value { what, value: payload.len() as u64 });
     }
-    let number = |bytes: &[u8]| u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    Ok(payload.chunks_exact(4).map(number).collect())
+    Ok(payload.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect())
 }
 
 fn put_health(meta: &mut BytesMut, health: &PeerHealth) {
@@ -334,7 +333,7 @@ fn put_append(meta: &mut BytesMut, payload: &mut Vec<Bytes>, append: AppendReque
     }
     let mut small = BytesMut::with_capacity(append.entries.len() * SMALL_ENTRY_BYTES);
     payload.reserve_exact(append.entries.len() + 1);
-    let mut commands = SmallVec::<[_; 1]>::with_capacity(append.entries.len());
+    let mut commands = SmallVec::<_, 1>::with_capacity(append.entries.len());
     for entry in append.entries {
         let (_, header, command) = encode_entry(entry, level);
         meta.put_u32_le(header.len() as u32);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::AppendEntriesResponse;
 use openraft::{EntryPayload, Raft, ServerState};
 use prometheus_client::registry::Registry;
 use spline_types::{ClusterLevel, Level};
@@ -53,6 +52,12 @@ fn candidate_with(index: u64) -> VoteRequest {
     VoteRequest::new(Vote::new(2, 2), Some(id(index)))
 }
 
+/// A candidate to which the leader transfers its leadership.
+fn successor_with(index: u64) -> VoteRequest {
+    let leadership_transfer_from = Some(Vote { leader_id: LEADER, committed: true });
+    VoteRequest { leadership_transfer_from, ..candidate_with(index) }
+}
+
 struct Follower {
     host: RaftHost,
     group: Group,
@@ -90,7 +95,7 @@ impl Follower {
 
     async fn accept(&self, append: AppendRequest) {
         let answer = self.group.member.replica.append(append).await;
-        assert_eq!(answer, Ok(AppendEntriesResponse::Success));
+        answer.expect("runs").expect("accepts");
     }
 
     /// Stops the thread that writes the log, until the result is dropped.
@@ -217,10 +222,32 @@ async fn state_after_a_granted_pre_vote(has_appends: bool) -> ServerState {
 }
 
 #[tokio::test]
+async fn the_core_does_not_campaign_by_itself() {
+    const TIMEOUT: Duration = Duration::from_millis(40);
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let mut config = RaftConfig::new(dir.path().to_owned(), HostId(1));
+    (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
+    (config.heartbeat, config.election_min, config.election_max) =
+        (TIMEOUT / 8, TIMEOUT / 2, TIMEOUT);
+    let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
+    // The ticker does not know this replica, and as the only voter it would win at once.
+    let (raft, _parts) =
+        host.0.start_raft(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
+    let members = Membership::new_with_defaults(vec![[1].into()], []);
+    let first = append(0, EntryPayload::Membership(members));
+    raft.append_entries(first).await.expect("runs").expect("accepts");
+
+    tokio::time::sleep(TIMEOUT * 10).await;
+
+    assert_eq!(raft.metrics().borrow_watched().vote.leader_id, LEADER);
+    raft.shutdown().await.expect("stops");
+    host.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_core_that_votes_without_the_catch_up_stops_the_replica() {
     let follower = Follower::start().await;
-    let forced = VoteRequest { leadership_transfer: true, ..candidate_with(0) };
-    follower.raft.vote(forced).await.expect_err("the vote is not given");
+    follower.raft.vote(successor_with(0)).await.expect_err("the vote is not given");
 
     assert!(follower.group.stopped().await.contains("has not heard of an entry"));
     assert_eq!(follower.group.member.log.vote().map(|vote| vote.leader_id), Some(LEADER));
@@ -238,7 +265,7 @@ async fn the_core_acknowledges_an_entry_of_a_catch_up_only_after_its_sync() {
     drop(release);
     assert!(early.is_err(), "nothing was written yet");
 
-    assert_eq!(repeated.await, Ok(AppendEntriesResponse::Success));
+    assert_eq!(repeated.await, Ok(Ok(Some(id(2)))));
     assert_eq!(follower.group.member.log.durable(), Some(id(2)));
     until("it applies", &follower.group, |group| group.applied() == Some(1)).await;
     follower.host.shutdown().await;
@@ -316,7 +343,7 @@ async fn a_vote_fills_the_reserved_ids_with_blank_entries_first() {
     let reserved = member.replica.append(append(3, EntryPayload::Normal(placeholder)));
     let voted = async {
         until("it is reserved", group, |it| it.member.direct.free() == Some(3..4)).await;
-        follower.raft.vote(VoteRequest { leadership_transfer: true, ..candidate_with(3) }).await
+        follower.raft.vote(successor_with(3)).await
     };
     let released = async {
         until("the blank entry is queued", group, |it| it.member.log.last() == Some(id(3))).await;

@@ -151,7 +151,7 @@ impl Acks {
             node => heard.get(&node).filter(|heard| heard.leader == leader).map(|heard| heard.sent),
         };
         let of_config = |voters: &BTreeSet<u64>| {
-            let mut times: SmallVec<[Moment; VOTERS_INLINE]> =
+            let mut times: SmallVec<Moment, VOTERS_INLINE> =
                 voters.iter().filter_map(sent).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(voters.len() / 2).copied()

@@ -17,13 +17,15 @@
 //! The first message of a stream is sent alone. A peer that accepts nothing now can say so before
 //! it gets a whole window of messages.
 
+mod input;
+
 use crate::held_commit::last_urgent;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt, Stream, StreamExt, stream};
-use openraft::raft::{StreamAppendError, StreamAppendResult};
+use futures_util::{FutureExt, Stream, stream};
+use openraft::raft::AppendError;
 use spline_wire::Frame;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, interval_at};
@@ -35,7 +37,10 @@ use super::{broken, unexpected, unreachable};
 use crate::codec::message::{ENTRIES_MAX, Reply, Request, To};
 use crate::follower_lease::Lease;
 use crate::metrics::Metrics;
-use crate::openraft_types::{AppendRequest, LeaderId, LogId, RpcError, TypeConfig, command_bytes};
+use crate::openraft_types::{
+    AppendRequest, AppendResult, LeaderId, LogId, RpcError, command_bytes,
+};
+use input::Input;
 use spline_process::clock::Moment;
 
 /// Most unanswered messages of one stream. This fills a slow link even with small entries.
@@ -66,7 +71,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// The number of a request that was not sent. Links count from 1.
 const NO_REQUEST: u64 = 0;
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Answer = Result<AppendResult, RpcError>;
 
 /// How the streams of a group save messages.
 #[derive(Clone, Default)]
@@ -124,12 +129,12 @@ impl Positions {
     }
 }
 
-struct Session<S> {
+struct Session<S: Stream> {
     to: To,
     acks: Arc<Acks>,
     link: Arc<Link>,
     metrics: Arc<Metrics>,
-    input: S,
+    input: Input<S>,
     input_ended: bool,
     batching: Batching,
     /// As of the last message with entries.
@@ -152,7 +157,7 @@ struct Session<S> {
     look: Interval,
 }
 
-impl<S> Drop for Session<S> {
+impl<S: Stream> Drop for Session<S> {
     fn drop(&mut self) {
         self.link
             .forget(self.sent.iter().filter(|sent| sent.reply.is_none()).map(|sent| sent.request));
@@ -179,7 +184,7 @@ where
         acks,
         link,
         metrics,
-        input,
+        input: Input::new(input),
         input_ended: false,
         batching,
         priority: Priority::Equal,
@@ -216,7 +221,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 self.late = None;
                 if matches!(reply, Reply::Refused(_)) {
                     // openraft soon tries again and sends a message each time.
-                    tokio::time::sleep(REFUSED_PAUSE).await;
+                    self.input.during(tokio::time::sleep(REFUSED_PAUSE)).await;
                 }
                 return Some(answer(first, reply));
             }
@@ -256,7 +261,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                         return Some(Err(error));
                     }
                 }
-                request = self.input.next(), if !self.input_ended && room => {
+                request = self.input.next_if(room), if !self.input_ended => {
                     if let Err(error) = self.accept(request).await {
                         return Some(Err(broken(error)));
                     }
@@ -366,7 +371,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
 
     /// Sends a message that was deferred, with the entries that have followed it.
     async fn send_batch(&mut self, mut batch: AppendRequest) -> Result<(), String> {
-        let next = self.input.next().now_or_never();
+        let next = self.input.next_if(true).now_or_never();
         let Some(Some(mut next)) = next else {
             self.input_ended = next.is_some();
             return self.send(batch).await;
@@ -419,8 +424,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
 
         self.metrics.appends_sent.inc();
         self.metrics.entries_sent.inc_by(append.entries.len() as u64);
-        let request =
-            self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to).await?;
+        let sending = self.link.send(self.to, Request::Append(append, Lease::Half), &self.reply_to);
+        let request = self.input.during(sending).await?;
         self.bytes += bytes;
         let sent_at = Instant::now();
         self.sent.push_back(InFlightAppend {
@@ -452,8 +457,10 @@ async fn released(deferred: &mut Option<Deferred>) -> AppendRequest {
 fn answer(sent: InFlightAppend, reply: Reply) -> Answer {
     match (reply, sent.previous) {
         (Reply::Appended, _) => Ok(Ok(sent.last)),
-        (Reply::Conflict, Some(previous)) => Ok(Err(StreamAppendError::Conflict(previous))),
-        (Reply::HigherVote(vote), _) => Ok(Err(StreamAppendError::HigherVote(vote))),
+        (Reply::Conflict, Some(previous)) => {
+            Ok(Err(AppendError::Conflict { log_id: previous, hint: None }))
+        }
+        (Reply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
         (other, _) => Err(unexpected(other)),
     }
 }

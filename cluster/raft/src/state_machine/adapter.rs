@@ -7,13 +7,15 @@
 //! checkpoint covers it, only after this replica's own log has it on disk.
 
 use spline_types::lock::Mutex;
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use futures_util::{Stream, TryStreamExt};
+use futures_util::{Stream, TryStreamExt, stream};
 use openraft::raft::ClientWriteResponse;
 use openraft::raft::responder::Responder as _;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -27,7 +29,7 @@ use crate::entry_bundle;
 use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::openraft_types::{
-    LogId, Proposed, Proposer, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
+    Entry, LogId, Proposed, Proposer, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
 use crate::proposal_quota::{EntryCommand, EntryKind};
 use crate::state_machine::{Checkpoint, CheckpointJob, SnapshotSink, SnapshotSource, StateMachine};
@@ -101,6 +103,14 @@ impl Adapter {
         let last = machine.checkpoint();
         let membership = codec::decode_membership(&last.membership)?;
         let applied = last.position.as_ref().map(log_id);
+        if applied < log.purged() {
+            let why = format!(
+                "entries after the checkpoint are purged, checkpoint={applied:?} purged={:?}",
+                log.purged()
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+
         let recovered = to_meta(&last)?;
         if let Some(position) = &last.position {
             log.checkpointed(position.index);
@@ -375,7 +385,16 @@ impl RaftStateMachine<TypeConfig> for SharedAdapter {
     where
         T: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let last = self.adapter.lock().await.apply(entries).await?;
+        let mut adapter = self.adapter.lock().await;
+        let log = &adapter.direct.clone();
+        let restore_next = |(mut entries, mut reread): (T, VecDeque<Entry>)| async move {
+            let Some((entry, responder)) = entries.try_next().await? else { return Ok(None) };
+            let entry = log.prefetch().restore(log.store(), entry, &mut reread).await?;
+            Ok(Some(((entry, responder), (entries, reread))))
+        };
+
+        let entries = pin!(stream::try_unfold((entries, VecDeque::new()), restore_next));
+        let last = adapter.apply(entries).await?;
         self.applied = self.applied.max(last);
         Ok(())
     }

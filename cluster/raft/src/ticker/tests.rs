@@ -132,7 +132,7 @@ async fn left_with(
     });
     let (vote, entries) = (Vote::new_committed(1, 3), entries.collect());
     let request = AppendRequest { vote, prev_log_id: None, entries, leader_commit: Some(at(1)) };
-    group.member.replica.append(request).await.expect("appends");
+    group.member.replica.append(request).await.expect("runs").expect("appends");
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address =

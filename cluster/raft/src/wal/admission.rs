@@ -68,7 +68,7 @@ impl Admission {
             let is_alone = before == 0 && bytes <= self.alone.load(Ordering::Relaxed);
             (fits || is_alone).then_some(after)
         };
-        self.under_way.fetch_update(Ordering::Relaxed, Ordering::Relaxed, enter).ok()?;
+        self.under_way.try_update(Ordering::Relaxed, Ordering::Relaxed, enter).ok()?;
         Some(AdmissionPermit { admission: self.clone(), bytes })
     }
 

@@ -32,7 +32,7 @@ struct Holder {
 
 #[derive(Default)]
 struct Holders {
-    all: SmallVec<[Holder; 1]>,
+    all: SmallVec<Holder, 1>,
     conflict_until: Option<Moment>,
     /// Who has last changed the subject, and until when that counts.
     writer: Option<Lease>,

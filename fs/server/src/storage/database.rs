@@ -4,7 +4,7 @@ use super::StorageError;
 use super::journal::Position;
 use super::pages::Pages;
 use bytes::Bytes;
-use redb::{ReadOnlyTable, ReadableDatabase, TableDefinition};
+use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 use spline_files::codec::{Codec, Malformed};
 use spline_tree::{Changes, Key, Row, RowError, Rows, Scan};
 use std::fmt::Display;

@@ -5,6 +5,7 @@ use super::dirty_data::{DirtyData, copy_over};
 use super::superblock::Superblock;
 use super::volume_io::VolumeIo;
 use bytes::Bytes;
+use redb::BackendError;
 use spline_files::Span;
 use spline_files::limits::LIST_ITEMS_MAX;
 use spline_tree::{AREA_BYTES, Piece};
@@ -117,13 +118,13 @@ impl std::fmt::Debug for Pages {
 }
 
 impl redb::StorageBackend for Pages {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.layout.lock().superblock.database_bytes)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if offset.saturating_add(out.len() as u64) > self.len()? {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let whole = Span { address: offset, length: out.len() as u64 };
         let dirty = Vec::from_iter(self.layout.lock().dirty.within(whole));
@@ -143,24 +144,24 @@ impl redb::StorageBackend for Pages {
     }
 
     /// New bytes are not cleared: redb reads no page that it has not written.
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut layout = self.layout.lock();
         layout.superblock.database_bytes = len;
         layout.is_changed = true;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.writes == Writes::StayInMemory {
             return Ok(());
         }
         self.flush().map_err(|fault| match fault {
-            Fault::NoSpace => io::Error::other("it has no room; run `spline volume resize`"),
-            fault => io::Error::other(fault),
+            Fault::NoSpace => io::Error::other("it has no room; run `spline volume resize`").into(),
+            fault => io::Error::other(fault).into(),
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.layout
             .lock()
             .dirty

@@ -5,7 +5,7 @@
 //! from an eavesdropper, and those that Spline or nvme-cli makes are 256 random bits.
 
 use super::command::{Command, Status, number};
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use spline_export::nvme::HostSecret;
 

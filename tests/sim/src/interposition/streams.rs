@@ -74,8 +74,8 @@ fn control(descriptor: c_int, command: c_int) -> Result<c_int, Errno> {
 
 interpose!(
     #[when(is_simulated(fd))]
-    fn read(fd: c_int, into: *mut u8, bytes: usize) -> isize {
-        read_any(fd, from_raw_parts_mut(into, bytes), false)
+    fn read(fd: c_int, into: *mut libc::c_void, bytes: usize) -> isize {
+        read_any(fd, from_raw_parts_mut(into.cast(), bytes), false)
     }
 
     #[when(is_simulated(fd))]
@@ -84,8 +84,8 @@ interpose!(
     }
 
     #[when(is_simulated(fd))]
-    fn write(fd: c_int, data: *const u8, bytes: usize) -> isize {
-        write_any(fd, &[from_raw_parts(data, bytes)])
+    fn write(fd: c_int, data: *const libc::c_void, bytes: usize) -> isize {
+        write_any(fd, &[from_raw_parts(data.cast(), bytes)])
     }
 
     #[when(is_simulated(fd))]

@@ -71,7 +71,9 @@ fn ensure_whole(mut cluster: Cluster, contents: Contents) -> anyhow::Result<()> 
     let (shared, mut copies) = (block::fill(SHARED, 1), 0);
     for slab in fs::read_dir(cluster.data_dir(VICTIM).join("pool"))? {
         copies += fs::read(slab?.path())?
-            .chunks_exact(block::BYTES)
+            .as_chunks::<{ block::BYTES }>()
+            .0
+            .iter()
             .filter(|found| **found == shared[..])
             .count();
     }

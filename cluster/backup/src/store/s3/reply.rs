@@ -33,7 +33,7 @@ impl Reply {
         let mut reader = quick_xml::Reader::from_reader(&self.body[..]);
         loop {
             match reader.read_event() {
-                Ok(Event::Start(tag)) => return tag.local_name().as_ref() == root.as_bytes(),
+                Ok(Event::Start(tag)) => return tag.local_name().as_ref() == root,
                 Ok(Event::Decl(_) | Event::Text(_) | Event::Comment(_)) => (),
                 _ => return false,
             }

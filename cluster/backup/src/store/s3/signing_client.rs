@@ -216,7 +216,7 @@ pub(super) fn choose_proxy(
         host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     let matcher = match setting {
         // Parsing escapes what a password may have, and the matcher does not take.
-        Some(proxy) => Matcher::builder().all(String::from(Url::parse(proxy).ok()?)).build(),
+        Some(proxy) => Matcher::builder().all(String::from(Url::parse(proxy).ok()?)).build_lossy(),
         None if is_local => return None,
         None => environment,
     };

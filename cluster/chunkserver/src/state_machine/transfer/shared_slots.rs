@@ -66,7 +66,7 @@ impl Owners {
     /// their new blocks.
     fn add(&mut self, shares: &mut [Map], part: usize, layout: Layout, level: Level) -> Origins {
         let (number, may_split) = (shares.len() as u32 - 1, level >= Level::REDIRECTS);
-        let mut found = SmallVec::<[Origin; 2]>::new();
+        let mut found = SmallVec::<Origin, 2>::new();
         for placement in layout.placements() {
             let owners = placement.slot().and_then(|slot| self.0.get(&slot));
             let carrier = owners.and_then(|owners| owners.iter().flatten().max().copied());

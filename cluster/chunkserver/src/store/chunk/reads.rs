@@ -18,7 +18,7 @@ use crate::store::part_hash::HashMethod;
 use crate::store::slot_io::{Address, StoredBlock};
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use spline_disk::FileRange;
 use spline_types::ChunkRange;
 use std::num::NonZero;
@@ -48,11 +48,12 @@ struct BlockRun {
 }
 
 /// Most reads are one run.
-type BlockRuns = SmallVec<[BlockRun; 1]>;
+type BlockRuns = SmallVec<BlockRun, 1>;
 
 /// See [`Chunk::hashes`].
 fn hash_of(runs: &BlockRuns, method: HashMethod) -> Option<NonZero<u64>> {
-    let blocks = runs.iter().flat_map(|run| (run.first..).zip(run.data.chunks_exact(BLOCK)));
+    let blocks = runs.iter().flat_map(|run| (run.first..).zip(run.data.as_chunks::<BLOCK>().0));
+    let blocks = blocks.map(|(block, bytes)| (block, &bytes[..]));
     NonZero::new(method.hash(blocks)).filter(|_| runs.iter().all(|run| run.is_sound))
 }
 
@@ -231,7 +232,7 @@ impl Chunk {
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
             && self.is_intact(blocks.start, &data, &sums, releases)
         {
-            return Ok(smallvec![BlockRun { first: blocks.start, data, sums, is_sound: true }]);
+            return Ok([BlockRun { first: blocks.start, data, sums, is_sound: true }].into());
         }
         Box::pin(self.load_again(blocks)).await
     }
@@ -316,7 +317,7 @@ impl Chunk {
                 first: block,
                 is_sound: self.matches(block, &data, &[sum]),
                 data,
-                sums: smallvec![sum],
+                sums: [sum].into(),
             }
         };
         Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
@@ -329,7 +330,7 @@ impl Chunk {
     /// The checksums of whole blocks from `first` on.
     pub(super) fn checksums(&self, first: u32, data: &[u8]) -> impl Iterator<Item = u32> {
         (first..)
-            .zip(data.chunks_exact(BLOCK))
+            .zip(data.as_chunks::<BLOCK>().0)
             .map(|(block, bytes)| checksum::of_block(self.id, block, bytes))
     }
 

@@ -24,7 +24,7 @@ pub(super) struct Target {
 }
 
 /// Most changes touch one part.
-pub(super) type Targets = SmallVec<[Target; 1]>;
+pub(super) type Targets = SmallVec<Target, 1>;
 
 impl Chunk {
     /// Returns a target for each part of `blocks`. New slots have a name.

@@ -119,7 +119,7 @@ impl Chunk {
         self.io.slabs.add_names(slots.iter().copied());
         let mut state = self.exclusive();
         for ((part, slot), sums) in
-            (first..).zip(slots).zip(sums.chunks_exact(PART_BLOCKS as usize))
+            (first..).zip(slots).zip(sums.as_chunks::<{ PART_BLOCKS as usize }>().0)
         {
             self.io.set_sums(Address::new(*slot, 0), sums);
             self.enter(&mut state, part, Placement::at(*slot, u16::MAX).into());
@@ -271,7 +271,8 @@ impl Chunk {
         bytes: &Bytes,
     ) -> Result<Vec<(u32, u32, Bytes)>, StoreError> {
         let blocks = first..CHUNK_BLOCKS.min(first + (bytes.len() / BLOCK) as u32);
-        let all = blocks.clone().zip(self.sums(&state.map, blocks)?).zip(bytes.chunks_exact(BLOCK));
+        let all =
+            blocks.clone().zip(self.sums(&state.map, blocks)?).zip(bytes.as_chunks::<BLOCK>().0);
         let open = all.filter(|((block, sum), _)| {
             state.is_unknown(*block, *sum) && !state.overlaid.contains(block)
         });

@@ -66,7 +66,7 @@ impl ChecksumCache {
                 self.entries.get_mut(&page).filter(|entry| entry.state != State::NotRead)
             {
                 entry.was_used = true;
-                sums.extend_from_slice(&entry.sums[start.in_page()..][..count]);
+                sums.extend(&entry.sums[start.in_page()..][..count]);
                 continue;
             }
             for at in start.run(count) {
@@ -194,11 +194,11 @@ mod tests {
         cache.set(last + 1, 8);
         assert_eq!(
             (cache.get(last, 2), cache.get(last, 3)),
-            (Ok(Sums::from_slice(&[7, 8])), Err(start(1).page()))
+            (Ok(Sums::from(&[7, 8])), Err(start(1).page()))
         );
 
         load(&mut cache, 1, 5);
-        assert_eq!(cache.get(last, 3), Ok(Sums::from_slice(&[7, 8, 5])));
+        assert_eq!(cache.get(last, 3), Ok(Sums::from(&[7, 8, 5])));
     }
 
     #[test]
@@ -235,6 +235,6 @@ mod tests {
 
         cache.written(page, &[7; _]);
         cache.end_load(page, slow, Some(&[5; _]));
-        assert_eq!(cache.get(start(0), 1), Ok(Sums::from_slice(&[7])));
+        assert_eq!(cache.get(start(0), 1), Ok(Sums::from(&[7])));
     }
 }

@@ -309,7 +309,7 @@ fn a_page_that_can_not_be_read_for_a_moment_loses_no_checksum() {
     let left = Arc::clone(&failures);
     let bench = Bench::new(move |access| {
         let count_down = || {
-            left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
                 .is_ok()
         };
         ready(if access.kind == AccessKind::Read && count_down() {

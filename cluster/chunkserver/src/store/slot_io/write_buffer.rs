@@ -5,7 +5,7 @@
 
 use super::{Address, Page};
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most blocks of one write: 512 KiB.
@@ -29,7 +29,7 @@ pub(super) struct Round {
 /// Neighbouring blocks.
 pub(super) struct Run {
     pub(super) first: Address,
-    pub(super) blocks: SmallVec<[Bytes; 1]>,
+    pub(super) blocks: SmallVec<Bytes, 1>,
 }
 
 impl WriteBuffer {
@@ -78,7 +78,7 @@ impl WriteBuffer {
                 {
                     blocks.push(block.clone());
                 }
-                _ => runs.push(Run { first: *at, blocks: smallvec![block.clone()] }),
+                _ => runs.push(Run { first: *at, blocks: [block.clone()].into() }),
             }
         }
         Round { pages_first: std::mem::take(&mut self.pages_first), runs }

@@ -83,7 +83,7 @@ fn warn_of_pauses(condition: &mut Condition, scene: &Scene, survey: &Survey) {
 
     let mut failing = survey.copysets.iter().filter_map(|health| {
         let trouble = &topology.coding(health.id).filter(|it| !it.trouble.is_empty())?.trouble;
-        Some((health.id, health.leader?, trouble)).filter(|_| health.shards.absent().count() == 0)
+        (health.shards.absent().count() == 0).then_some((health.id, health.leader?, trouble))
     });
     if let Some((copyset, leader, why)) = failing.next() {
         let text = format!(

@@ -1,5 +1,6 @@
 //! A stream over an in-memory connection, with paused time: which messages the peer gets, and when.
 
+use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use openraft::type_config::TypeConfigExt;
 use openraft::{Entry, EntryPayload, RaftMetrics};
@@ -13,6 +14,7 @@ use crate::codec::message::Request;
 use crate::direct_rules::{Synced, Tally};
 use crate::network::reachability::Reachability;
 use crate::network::second_follower::Deferrals;
+use crate::openraft_types::TypeConfig;
 use crate::openraft_types::{Membership, StoredMembership, Vote};
 use crate::vocabulary::{GroupId, HostId, NodeId};
 

@@ -187,7 +187,7 @@ impl TransferGuard<'_> {
             && self
                 .receivers
                 .owed
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, pay)
                 .is_ok_and(|owed| owed <= 1)
         {
             self.receivers.may_propose.notify_one();

@@ -120,7 +120,7 @@ pub fn config_changed() -> [u8; HEADER_BYTES] {
 
 fn header(request: u32, flags: u32, payload: u32) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
-    for (layout, word) in bytes.chunks_exact_mut(4).zip([request, flags, payload]) {
+    for (layout, word) in bytes.as_chunks_mut::<4>().0.iter_mut().zip([request, flags, payload]) {
         layout.copy_from_slice(&word.to_ne_bytes());
     }
     bytes

@@ -138,7 +138,7 @@ fn the_proxy_of_the_environment_is_not_for_this_host() {
         ("https://[::1]", None, None),
         ("http://localhost", None, None),
     ] {
-        let environment = Matcher::builder().all("http://environment.invalid").build();
+        let environment = Matcher::builder().all("http://environment.invalid").build_lossy();
         let proxy = choose_proxy(&endpoint.parse().unwrap(), setting, environment);
         assert_eq!(proxy.as_ref().and_then(|proxy| proxy.uri().host()), chosen, "{endpoint}");
     }

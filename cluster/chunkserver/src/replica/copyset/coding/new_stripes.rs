@@ -279,8 +279,9 @@ async fn read_confirmed(
             };
             for (part, exported) in wanted.iter().zip(join_all(wanted.iter().map(export)).await) {
                 let Blocks { sums, data, has_damage } = exported?;
-                let blocks =
-                    data.iter().flat_map(|run| run.chunks_exact(BLOCK).map(|it| run.slice_ref(it)));
+                let blocks = data
+                    .iter()
+                    .flat_map(|run| run.as_chunks::<BLOCK>().0.iter().map(|it| run.slice_ref(it)));
                 let blocks = Vec::from_iter(sums.iter().map(|(block, _)| *block).zip(blocks));
                 if !has_damage {
                     hashes.insert(*part, method.hash(blocks.iter().map(|(at, it)| (*at, &it[..]))));

@@ -73,11 +73,13 @@ impl Record {
         }
 
         let (count, sequence, tail) = (body.get_u32_le(), body.get_u64_le(), body.get_u64_le());
-        let entry = |mut entry: &[u8]| {
+        let entry = |entry: &[u8; ENTRY_BYTES]| {
+            let mut entry = &entry[..];
             let (slot, skip) = (Slot(entry.get_u32_le()), u32::from(entry.get_u8()) % PART_BLOCKS);
             (Address::new(slot, skip), entry.get_u32_le())
         };
-        let entries = body.chunks_exact(ENTRY_BYTES).take(count as usize).map(entry).collect();
+        let entries =
+            body.as_chunks::<ENTRY_BYTES>().0.iter().take(count as usize).map(entry).collect();
         Ok(Some(Self { sequence, tail, entries }))
     }
 }
