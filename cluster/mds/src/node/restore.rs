@@ -15,7 +15,7 @@ use crate::node::data_dir::{self, UNFINISHED};
 use crate::node::members;
 use crate::ops::hosts::{keyring, policy};
 use crate::storage::dump;
-use crate::storage::tables::{Store, TABLES};
+use crate::storage::tables::{ReadLock, Store, TABLES};
 use anyhow::{Context, bail, ensure};
 use catalogue_fetch::Gathering;
 use futures_util::future::LocalBoxFuture;
@@ -169,17 +169,18 @@ async fn restore_from(
 }
 
 /// Reads the tables of a data directory. Works on a copy, because opening them writes.
-fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, File)> {
+fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, ReadLock)> {
     let path = from.display();
     let mut tables = File::open(from.join(TABLES))
         .with_context(|| format!("not a copy of a metadata server's data_dir: path={path}"))?;
-    if let Err(fs::TryLockError::WouldBlock) = tables.try_lock_shared() {
+    let Some(lock) = ReadLock::take(tables.try_clone()?) else {
         bail!("a metadata server runs on this directory, stop it first: path={path}");
-    }
+    };
+
     let copied = create_private(copy).and_then(|mut to| std::io::copy(&mut tables, &mut to));
     let loaded = copied.and_then(|_| Store::open(copy)?.load());
     remove(copy)?;
-    Ok((loaded.with_context(|| format!("can not restore path={path}"))?.state, tables))
+    Ok((loaded.with_context(|| format!("can not restore path={path}"))?.state, lock))
 }
 
 /// Refuses while the old group can still decide: two groups would both hand out sessions.

@@ -5,9 +5,10 @@
 //! that is applied again after a restart is recognised. Must never know: the meaning of rows,
 //! raft's encodings.
 
+use redb::backends::FileBackend;
 use redb::{
-    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableHandle,
-    WriteTransaction,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+    TableHandle, WriteTransaction,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,7 @@ use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, Volu
 use std::borrow::Cow;
 use std::fs::File;
 use std::io;
+use std::ops::Bound;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -114,6 +116,20 @@ pub struct LoadedTables {
     pub applied: Option<LogPosition>,
     /// The last recorded checkpoint.
     pub checkpoint: Checkpoint,
+}
+
+/// Keeps servers from opening a file of tables. redb locks ranges, which `flock` does not see.
+pub(crate) struct ReadLock {
+    _file: FileBackend,
+}
+
+impl ReadLock {
+    /// `None` if a server has the file open. A copy on a file system without locks has no server.
+    pub(crate) fn take(file: File) -> Option<Self> {
+        let file = FileBackend::new(file);
+        let is_taken = file.try_lock_shared_range(Bound::Unbounded, Bound::Unbounded);
+        is_taken.unwrap_or(true).then_some(Self { _file: file })
+    }
 }
 
 impl Store {
@@ -448,6 +464,22 @@ mod tests {
         };
         reading.rows(visit).expect("reads");
         keys
+    }
+
+    #[test]
+    fn a_server_and_a_read_lock_exclude_each_other() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join(TABLES);
+        let take = || ReadLock::take(File::open(&path).expect("exists"));
+
+        let store = Store::open(&path).expect("opens");
+        assert!(take().is_none());
+        drop(store);
+
+        let lock = take().expect("is free");
+        assert!(Store::open(&path).is_err());
+        drop(lock);
+        Store::open(&path).expect("opens again");
     }
 
     #[test]
