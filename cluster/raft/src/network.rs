@@ -302,6 +302,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_unanswered_heartbeat_ends_at_its_time_limit() {
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
+        let mut factory = factory();
+        let address =
+            Address { socket: listener.local_addr().expect("bound"), store: String::new() };
+        factory.peers.set_addresses([(HostId(2), address)].into());
+        let mut client = factory.new_heartbeat_client(2, &EmptyNode::new()).await;
+        let silent_peer = async {
+            let (stream, _) = listener.accept().await.expect("the client connects");
+            let limit = Duration::from_secs(20);
+            spline_wire::accept(stream, &Identity::default(), Level::FIRST, limit).await
+        };
+        let (_connection, link) = tokio::join!(silent_peer, client.peer.link());
+        link.expect("is connected");
+
+        let vote = Vote::new_committed(5, 1);
+        let heartbeat =
+            AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        let answers =
+            client.stream_append(stream::iter([heartbeat]), RPCOption::new(BACKOFF)).await;
+
+        // Without its own limit, the stream would end much later, with an error.
+        assert!(answers.expect("begins").next().await.is_none());
+    }
+
+    #[tokio::test]
     async fn who_asks_a_peer_to_lead_reads_under_that_lease_no_more() {
         let mut factory = factory();
         let acks = factory.acks.clone();

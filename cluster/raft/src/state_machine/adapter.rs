@@ -506,3 +506,39 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         Ok(Snapshot { meta, snapshot: SnapshotData::Local })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::registry::Registry;
+
+    use super::*;
+    use crate::error::RaftError;
+    use crate::host::{RaftConfig, RaftHost};
+    use crate::ticker::tests::{Nothing, until};
+    use crate::vocabulary::{HostId, NodeId};
+
+    #[tokio::test]
+    async fn a_checkpoint_before_the_start_of_the_log_is_damage() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut config = RaftConfig::new(dir.path().to_owned(), HostId(1));
+        (config.wal.segment_bytes, config.wal.spare_segments) = (4 << 20, 1);
+        let host = RaftHost::open(config, &mut Registry::default()).await.expect("opens");
+        // This state machine forgets its checkpoints.
+        let start = || host.start_group(GroupId(1), NodeId(1), Box::new(Nothing));
+        let group = start().await.expect("starts");
+        group.bootstrap(&[NodeId(1)]).await.expect("is the only member");
+        until("it leads", &group, |it| it.member.leads()).await;
+        group.propose(LogCommand::default()).await.expect("commits");
+        group.checkpoint().await.expect("purges");
+        until("it has purged", &group, |it| it.member.log.purged().is_some()).await;
+        host.stop_group(GroupId(1)).await;
+
+        let error = start().await.map(drop).expect_err("entries are lost");
+
+        assert!(
+            matches!(&error, RaftError::Io(it) if it.kind() == io::ErrorKind::InvalidData),
+            "{error}"
+        );
+        host.shutdown().await;
+    }
+}
