@@ -339,7 +339,17 @@ impl Operator {
     fn check_file_system(&mut self) -> anyhow::Result<()> {
         let Some(name) = self.file_system() else { return Ok(()) };
         self.make_room()?;
-        self.must(0, &format!("fs check {name}"))
+
+        let line = format!("fs check {name}");
+        wait_until(&line, RECOVERY_LIMIT, || {
+            let said = self.run(0, &line)?;
+            // On full disks, its first opening has failed.
+            if said.as_ref().is_err_and(|why| why.contains("never been opened")) {
+                let _ = self.run(0, &format!("fs info {name}"))?;
+            }
+            said.map(Some).map_err(anyhow::Error::msg)
+        })
+        .map(drop)
     }
 
     fn add_guest(
