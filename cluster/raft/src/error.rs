@@ -39,7 +39,7 @@ pub enum ProposeError {
     /// The command may still commit.
     #[error("outcome unknown, the command may still commit")]
     Unknown,
-    /// The replica has stopped.
+    /// The replica had stopped before; the command is certainly not in the log.
     #[error("raft replica has stopped")]
     Stopped,
     /// The log can not write its queue fast enough. The command was refused before anything was

@@ -215,8 +215,10 @@ impl Group {
         permit.hold(self.room_for(&command).await?);
         let command = EntryCommand { command, permit: Some(permit), kind: EntryKind::Command };
         let (proposer, outcome) = proposer();
-        let queued = self.member.rounds.send(Proposal { command, proposer, leader }).await;
-        if queued.is_err() || !self.member.is_running() {
+        // Once it is queued, the command may be logged, also by a replica that then stops.
+        if !self.member.is_running()
+            || self.member.rounds.send(Proposal { command, proposer, leader }).await.is_err()
+        {
             return Err(ProposeError::Stopped.into());
         }
         let Ok((entry, number)) = outcome.await else { return Err(ProposeError::Unknown.into()) };
