@@ -100,6 +100,9 @@ mod tests {
             host.start_group(GroupId(1), NodeId(1), Box::new(Nothing)).await.expect("starts");
         group.bootstrap(&[NodeId(1)]).await.expect("is the only member");
         until("it leads", &group, |it| it.member.leads()).await;
+
+        // A checkpoint would purge large entries soon.
+        let no_checkpoint = group.member.checkpointing.lock().await;
         let written =
             Vec::from_iter((0..COMMANDS).map(|it| Bytes::from(vec![it as u8; COMMAND_BYTES])));
         for payload in &written {
@@ -124,6 +127,8 @@ mod tests {
             }
             assert!(restored == written);
         }
+
+        drop(no_checkpoint);
         host.shutdown().await;
     }
 }

@@ -156,11 +156,13 @@ fn a_follower_that_starts_into_an_idle_group_applies_what_is_committed() {
 
 #[test]
 fn a_follower_whose_log_takes_little_at_once_catches_up() {
+    const WRITES: u64 = 200;
     let (dirs, mut nodes) = three();
-    let value = "x".repeat(256 << 10);
+    // Large entries would be purged soon, and the follower would get a snapshot.
+    let value = "x".repeat(48 << 10);
     let at = (leader(&nodes) + 1) % 3;
     let (id, address) = (nodes[at].id, nodes.remove(at).kill());
-    for i in 0..40 {
+    for i in 0..WRITES {
         write(&nodes, i, &value);
     }
     let little = |config: &mut RaftConfig| config.wal.queue_bytes = 1 << 20;
@@ -168,7 +170,7 @@ fn a_follower_whose_log_takes_little_at_once_catches_up() {
     introduce(&nodes);
     until("the follower has all of them", || {
         assert_ne!(nodes[2].role(), Role::Stopped);
-        (0..40).all(|i| nodes[2].shared.writes(i) == 1).then_some(())
+        (0..WRITES).all(|i| nodes[2].shared.writes(i) == 1).then_some(())
     });
     assert!(nodes[2].count("requests_refused") > 0, "it was never sent too much");
 }
@@ -485,7 +487,7 @@ fn a_cut_off_leader_refuses_reads_and_the_rest_elect() {
     let (_dirs, nodes) = three();
     write(&nodes, 1, "one");
     let at = leader(&nodes);
-    let lease = nodes[at].run(nodes[at].group.read_lease()).unwrap();
+    let lease = until("a lease", || nodes[at].group.held_read_lease());
     // Now no peer can reach the leader, and it can reach no peer.
     nodes[at].host.set_addresses(HashMap::new());
     let others: Vec<&Node> = nodes.iter().filter(|node| node.id != nodes[at].id).collect();

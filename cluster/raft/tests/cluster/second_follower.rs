@@ -107,9 +107,12 @@ fn below_the_level_both_followers_get_each_write_at_once() {
 #[test]
 fn a_transfer_of_the_leadership_releases_the_batch() {
     let (_dirs, nodes) = three_with(waiting_for_ever);
-    let second = &nodes[defer_writes(&nodes)];
-    let leading = &nodes[leader(&nodes)];
 
-    leading.run(leading.group.transfer_leadership(second.group.node())).expect("it takes over");
-    assert_eq!(nodes[leader(&nodes)].id, second.id);
+    // On a slow disk a transfer may fail. Then an election decides, and the test asks again.
+    let second = until("it takes over", || {
+        let second = nodes[defer_writes(&nodes)].id;
+        let leading = &nodes[leader(&nodes)];
+        leading.run(leading.group.transfer_leadership(second)).ok().map(|()| second)
+    });
+    assert_eq!(nodes[leader(&nodes)].id, second);
 }

@@ -71,7 +71,7 @@ fn a_write_that_the_followers_have_synced_is_answered_but_held_in_memory() {
 #[test]
 fn the_leader_transfers_and_serves_no_stale_read() {
     with_group(Thresholds::default().stall_after, |nodes, hangs| {
-        let lease = nodes[0].run(nodes[0].group.read_lease()).expect("it leads");
+        let lease = until("a lease", || nodes[0].group.held_read_lease());
         hangs.send_replace(true);
         nodes[0].propose(2, "makes the disk's queue wait").expect("a majority has it");
 
