@@ -106,13 +106,16 @@ fn below_the_level_both_followers_get_each_write_at_once() {
 
 #[test]
 fn a_transfer_of_the_leadership_releases_the_batch() {
-    let (_dirs, nodes) = three_with(waiting_for_ever);
+    // A transfer fails if one sync is slow. With many tries, one would pass by luck.
+    const TRIES: usize = 3;
 
-    // On a slow disk a transfer may fail. Then an election decides, and the test asks again.
-    let second = until("it takes over", || {
+    let is_taken_over = |_| {
+        let (_dirs, nodes) = three_with(waiting_for_ever);
         let second = nodes[defer_writes(&nodes)].id;
         let leading = &nodes[leader(&nodes)];
-        leading.run(leading.group.transfer_leadership(second)).ok().map(|()| second)
-    });
-    assert_eq!(nodes[leader(&nodes)].id, second);
+
+        leading.run(leading.group.transfer_leadership(second)).is_ok()
+            && nodes[leader(&nodes)].id == second
+    };
+    assert!((0..TRIES).any(is_taken_over));
 }
