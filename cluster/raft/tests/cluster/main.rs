@@ -269,7 +269,12 @@ fn a_dead_leader_is_replaced_and_catches_up_by_log() {
 fn a_follower_behind_the_purged_log_gets_a_snapshot_once_it_has_room() {
     let (dirs, mut nodes) = three();
     write(&nodes, 1, "before");
-    let at = leader(&nodes);
+
+    // A leader cannot tell that a follower is behind if it has never heard from that follower.
+    let at = until("the leader has heard from all", || {
+        let at = leader(&nodes);
+        nodes[at].group.progress().iter().all(|other| other.matched.is_some()).then_some(at)
+    });
     let away = (at + 1) % 3;
     let (id, address) = (nodes[away].id, nodes.remove(away).kill());
     for i in 0..40 {
