@@ -341,6 +341,9 @@ impl Operator {
         self.make_room()?;
 
         let line = format!("fs check {name}");
+        if !self.space.disks.are_small() {
+            return self.must(0, &line);
+        }
         wait_until(&line, RECOVERY_LIMIT, || {
             let said = self.run(0, &line)?;
             // On full disks, its first opening has failed.
