@@ -39,6 +39,20 @@ pub fn ensure_refused(cluster: &Cluster, arguments: &[&str], why: &str) -> anyho
     Ok(())
 }
 
+/// Raises the cluster's level, which must be `from`, to `to`.
+///
+/// # Errors
+/// Why that is refused, or the levels that it has instead.
+pub fn raise_level(cluster: &Cluster, from: u64, to: u64) -> anyhow::Result<()> {
+    let before = &insist(cluster, &["cluster", "status"])?["level"];
+    ensure!(*before == from, "level={before} wanted={from}");
+
+    let told = insist(cluster, &["cluster", "upgrade"])?;
+    // An earlier try may have taken effect, and lost its answer.
+    ensure!((told["from"] == from || told["from"] == to) && told["level"] == to, "{told}");
+    Ok(())
+}
+
 /// Stops a process with SIGTERM. It must end without an error.
 ///
 /// # Errors

@@ -17,7 +17,7 @@ use spline_fault::clients::Clients;
 use spline_fault::disk::check_all_sound;
 use spline_fault::failover::{replace_disk, wait_until_refilled};
 use spline_fault::operator::{
-    ensure_refused, insist, maintain, pull_disk, retire, stop, wait_until_healthy,
+    ensure_refused, insist, maintain, pull_disk, raise_level, retire, stop, wait_until_healthy,
 };
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape, Tool, binaries};
@@ -142,7 +142,7 @@ impl<'a> Rehearsal<'a> {
         self.settle()?;
 
         self.reload_gateway(self.new)?;
-        self.raise_level(0)
+        raise_level(&self.cluster, 0, NEWEST_LEVEL)
     }
 
     fn there_and_back(&mut self, level: u64) -> anyhow::Result<()> {
@@ -208,14 +208,8 @@ impl<'a> Rehearsal<'a> {
             files.upgrade(self.new)?;
         }
 
-        self.raise_level(from)?;
+        raise_level(&self.cluster, from, NEWEST_LEVEL)?;
         if is_raised { self.old_build_is_refused() } else { Ok(()) }
-    }
-
-    fn raise_level(&self, from: u64) -> anyhow::Result<()> {
-        let told = insist(&self.cluster, &UPGRADE)?;
-        ensure!(told["from"] == from && told["level"] == NEWEST_LEVEL, "{told}");
-        Ok(())
     }
 
     fn old_build_is_refused(&mut self) -> anyhow::Result<()> {

@@ -5,13 +5,15 @@
 
 use anyhow::{Context, ensure};
 use spline_fault::clients::Clients;
-use spline_fault::operator::{ensure_refused, insist, maintain, stop, wait_until_healthy};
+use spline_fault::eventually;
+use spline_fault::operator::{ensure_refused, maintain, raise_level, stop, wait_until_healthy};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::{Cluster, Process, Shape};
 use std::fs;
 use std::path::Path;
 
 const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
+const MIXED_METADATA: &str = "metadata servers do not know the next level";
 
 /// Stops a process with SIGTERM and starts it as another build.
 fn restart(process: &mut Process, is_next: bool) -> anyhow::Result<()> {
@@ -20,10 +22,14 @@ fn restart(process: &mut Process, is_next: bool) -> anyhow::Result<()> {
     process.start()
 }
 
-/// Restarts the metadata servers one after the other, the leader last.
+/// Restarts the metadata servers one after the other, the leader last. A leader of the older
+/// build must not call the upgrade done.
 fn roll_metadata(cluster: &mut Cluster, clients: &Clients, is_next: bool) -> anyhow::Result<()> {
     let leader = cluster.metadata_leader()?;
     for step in 1..=3 {
+        if is_next && step == 3 {
+            ensure_refused(cluster, &UPGRADE, MIXED_METADATA)?;
+        }
         restart(cluster.metadata_server((leader + step) % 3), is_next)?;
         cluster.wait_for_metadata_group()?;
         clients.go_on()?;
@@ -41,13 +47,6 @@ fn roll_chunkservers(
         cluster.chunkservers[at].play_next_build(is_next);
         maintain(cluster, &format!("zone=z{}", at + 1), &[at], |_| clients.go_on())
     })
-}
-
-/// Raises the cluster's level.
-fn ensure_raised(cluster: &Cluster, (from, to): (u64, u64)) -> anyhow::Result<()> {
-    let told = insist(cluster, &UPGRADE)?;
-    ensure!(told["from"] == from && told["level"] == to, "{told}");
-    Ok(())
 }
 
 /// Checks that a process of the older build does not start any more, and reports `why`.
@@ -82,8 +81,8 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let clients = Clients::start(cluster, 1)?;
-    ensure_raised(cluster, (0, 7))?;
-    ensure_raised(cluster, (7, 7)).context("this build knows no further level")?;
+    raise_level(cluster, 0, 7)?;
+    raise_level(cluster, 7, 7).context("this build knows no further level")?;
 
     // The older build can still read everything that the next one has written.
     for is_next in [true, false] {
@@ -102,10 +101,12 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let follower = (cluster.metadata_leader()? + 1) % 3;
     restart(cluster.metadata_server(follower), false)?;
     cluster.wait_for_metadata_group()?;
-    ensure_refused(cluster, &UPGRADE, "metadata server")?;
+    ensure_refused(cluster, &UPGRADE, MIXED_METADATA)?;
     restart(cluster.metadata_server(follower), true)?;
-    ensure_raised(cluster, (7, 8))?;
-    cluster.wait_for_heartbeats()?;
+    raise_level(cluster, 7, 8)?;
+    eventually("a chunkserver to store the level", || {
+        Ok(cluster.metric(0, "spline_chunkserver_cluster_level")? > 7.0)
+    })?;
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
 

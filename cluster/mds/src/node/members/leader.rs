@@ -171,20 +171,30 @@ impl Members {
         Ok(config.settings())
     }
 
-    /// Checks that all servers know this build's level, unless the cluster has it already.
+    /// Checks that all servers know the next level: this build's, or a newer server's if the
+    /// cluster has this build's already, so that a leader that was left out of an upgrade says so.
     ///
     /// # Errors
-    /// `Precondition`, which names the others.
+    /// `Precondition`, which names those that do not.
     pub(crate) fn know_newest_level(&self) -> Result<(), Refusal> {
-        let level = Level::newest();
+        let (current, own) = (self.leaderships.meta_log.peek(MetaState::level), Level::newest());
+        let servers = self.book();
+        let peer_infos = self.peer_infos.lock();
+        let newest_of = |id| peer_infos.get(id).map(|(peer_info, _)| peer_info.newest_level);
+        let level = match current < own {
+            true => own,
+            false => servers.keys().filter_map(newest_of).fold(own, Level::max),
+        };
+
         let knows = |id: &MemberId| {
-            self.peer_infos.lock().get(id).is_some_and(|(peer_info, came)| {
+            peer_infos.get(id).is_some_and(|(peer_info, came)| {
                 peer_info.newest_level >= level && came.elapsed() < PEER_INFO_LIFE
             })
         };
-        let old: Vec<String> =
-            self.book().into_keys().filter(|id| !knows(id)).map(|id| id.to_string()).collect();
-        if old.is_empty() || self.leaderships.meta_log.peek(MetaState::level) >= level {
+        let me = (own < level).then(|| self.me());
+        let others = servers.keys().copied().filter(|id| !knows(id));
+        let old = Vec::from_iter(me.into_iter().chain(others).map(|id| id.to_string()));
+        if old.is_empty() || current >= level {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
