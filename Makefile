@@ -217,7 +217,7 @@ tests-release:
 	SPLINE_BIN_DIR="$(abspath $(TARGET)/release)" $(NEXTEST) --tests --profile release --test-threads $(MORE_JOBS) \
 		--no-tests=warn -E 'not ($(FIRST_TESTS))' $(TESTS)
 
-# Each part is a target nightly-PART. What several parts need is made first, so that it does not count for their limit.
+# Each part is a target nightly-PART. What parts need is made in steps of its own, so that it does not count for their limit.
 NIGHTLY_PARTS = $(PARTS:%=nightly-%)
 NIGHTLY_TESTS = $(addprefix nightly-,cluster grey variants guests files nvme kubernetes failover)
 NEEDS_RELEASED = $(addprefix nightly-,cluster variants upgrade)
@@ -227,8 +227,8 @@ nightly: root toolchain
 	@SPLINE_STEP_LIMIT=$(PART_LIMIT) .ci/steps --keep-going $@ \
 		$(if $(filter-out nightly-sim nightly-workflows,$(NIGHTLY_PARTS)),nightly-tools$(comma)test-programs) \
 		$(if $(filter $(NEEDS_RELEASED),$(NIGHTLY_PARTS)),released) \
-		$(if $(filter nightly-older,$(NIGHTLY_PARTS)),released-older) \
-		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) $(NIGHTLY_PARTS)
+		$(if $(filter $(NEEDS_OPTIMISED),$(NIGHTLY_PARTS)),optimised-programs) \
+		$(patsubst nightly-older,released-older nightly-older,$(NIGHTLY_PARTS))
 
 optimised-programs: BINARIES += spline-csi
 optimised-programs: build
