@@ -117,6 +117,9 @@ mod tests {
             assert_eq!(time(text).map(utc).as_deref(), Ok("2026-03-01T00:00:00Z"));
         }
         assert!(time("2h").unwrap() <= unix_ms() - 7_200_000);
-        assert!(time("2026-02-30").is_err() && time("yesterday").is_err());
+        for bad in ["2026-02-30", "yesterday", "20260301", "2026-03-01T14:00:00+02:00"] {
+            assert!(time(bad).is_err(), "{bad}");
+        }
+        assert_eq!(time("2026-3-1T14:02:07.5Z"), Ok(1_772_373_727_500));
     }
 }

@@ -164,10 +164,7 @@ pub(crate) fn labels(labels: &spline_types::Labels) -> String {
 
 /// Formats milliseconds since 1970 as `2026-03-01T14:02:07Z`.
 pub(crate) fn utc(unix_ms: u64) -> String {
-    format!(
-        "{:?}",
-        chrono::DateTime::from_timestamp((unix_ms / 1000) as i64, 0).unwrap_or_default()
-    )
+    jiff::Timestamp::from_second((unix_ms / 1000) as i64).unwrap_or_default().to_string()
 }
 
 /// The current time, milliseconds since 1970.

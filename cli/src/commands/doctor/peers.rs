@@ -134,10 +134,9 @@ async fn clock(client: &MdsClient) -> anyhow::Result<Finding> {
     anyhow::ensure!(rustix::process::geteuid().is_root(), "to compare clocks, use sudo");
     let before_s = unix_ms() / 1000;
     let date = client.date().await?.context("the metadata server does not tell its time")?;
-    let theirs = chrono::DateTime::parse_from_rfc2822(&date)
-        .ok()
-        .with_context(|| format!("not a time: {date:?}"))?;
-    Ok(compare_clocks(before_s, theirs.timestamp().try_into()?, unix_ms() / 1000))
+    let theirs =
+        jiff::fmt::rfc2822::parse(&date).ok().with_context(|| format!("not a time: {date:?}"))?;
+    Ok(compare_clocks(before_s, theirs.timestamp().as_second().try_into()?, unix_ms() / 1000))
 }
 
 /// The server has read its clock between this host's two readings.

@@ -110,7 +110,7 @@ const DATED: &str = "metadata-";
 fn delete_oldest(dir: &Path, newest: &str, keep: usize) -> std::io::Result<()> {
     let is_dated = |name: &String| {
         let date = name.strip_prefix(DATED).unwrap_or_default();
-        chrono::NaiveDateTime::parse_from_str(date, "%Y-%m-%dT%H%M%SZ").is_ok()
+        jiff::civil::DateTime::strptime("%Y-%m-%dT%H%M%SZ", date).is_ok()
     };
     let names =
         std::fs::read_dir(dir)?.flatten().filter_map(|it| it.file_name().into_string().ok());

@@ -4,10 +4,11 @@
 use super::reply::Reply;
 use crate::store::Item;
 use crate::{Error, Result};
-use chrono::{DateTime, Utc};
 use percent_encoding::percent_decode_str;
 use reqwest::StatusCode;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use std::time::SystemTime;
 
 /// Entries of a full page, unless the server says otherwise.
 const ENTRIES_DEFAULT: usize = 1000;
@@ -36,8 +37,14 @@ struct Listing {
 struct Object {
     key: String,
     size: u64,
-    last_modified: DateTime<Utc>,
+    #[serde(deserialize_with = "time")]
+    last_modified: SystemTime,
     storage_class: Option<String>,
+}
+
+fn time<'a, D: Deserializer<'a>>(from: D) -> std::result::Result<SystemTime, D::Error> {
+    let time = String::deserialize(from)?.trim().parse::<jiff::Timestamp>();
+    time.and_then(SystemTime::try_from).map_err(D::Error::custom)
 }
 
 #[derive(Deserialize)]
@@ -83,7 +90,7 @@ impl Page {
             let class = storage_class.filter(|class| !class.is_empty() && class != "STANDARD");
             // Consoles and some servers mark a folder with such an object.
             if !key.ends_with('/') {
-                page.items.push(Item { name, length: size, written: last_modified.into(), class });
+                page.items.push(Item { name, length: size, written: last_modified, class });
             }
         }
         for folder in listing.common_prefixes {
