@@ -121,5 +121,6 @@ mod tests {
             assert!(time(bad).is_err(), "{bad}");
         }
         assert_eq!(time("2026-3-1T14:02:07.5Z"), Ok(1_772_373_727_500));
+        assert_eq!(time("9999-12-31"), Ok(253_402_214_400_000));
     }
 }

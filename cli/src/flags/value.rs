@@ -128,12 +128,13 @@ pub(crate) fn time(text: &str) -> Result<u64, String> {
     let dated = |rest| {
         let whole = format!("{}{rest}", text.trim().trim_end_matches('Z'));
         let time = jiff::civil::DateTime::strptime("%Y-%m-%dT%H:%M:%S%.f", whole).ok()?;
-        jiff::tz::Offset::UTC.to_timestamp(time).ok()
+        // Its timestamps end before 9999-12-31, which scripts give for "no end".
+        Some(time.duration_since(jiff::civil::date(1970, 1, 1).into()))
     };
     // A plus means the future, and a long number is a date or a Unix time.
     let is_ago = !text.starts_with('+') && (text.len() < 8 || text.contains(char::is_alphabetic));
     match (["", ":00", "T00:00:00"].into_iter().find_map(dated), seconds(text)) {
-        (Some(time), _) => Ok(time.as_millisecond().try_into().unwrap_or(0)),
+        (Some(since_1970), _) => Ok(since_1970.as_millis().try_into().unwrap_or(0)),
         (None, Ok(seconds)) if is_ago => Ok(unix_ms().saturating_sub(u64::from(seconds) * 1000)),
         (None, _) => {
             Err("write how long ago, such as 2h, or a time in UTC, such as 2026-03-01T14:00".into())
