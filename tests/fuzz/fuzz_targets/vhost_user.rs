@@ -139,8 +139,8 @@ impl Workers {
                     self.held = true;
                     self.release(device);
                 }
-                Order::Memory { memory, rings } => {
-                    assert!(memory.regions().len() > 0 || rings.is_empty());
+                // The memory may be empty: QEMU removes a region before it adds a larger one.
+                Order::Memory { rings, .. } => {
                     assert!(
                         rings.iter().all(|(queue, _)| self.running.contains(queue)),
                         "{rings:?}"
