@@ -69,12 +69,11 @@ fn commands_that_share_an_entry_are_applied_and_answered_one_by_one() {
     let entries = || node.group.status().last_log.expect("there is a log").index;
     let before = entries();
     let propose = |number: u64| node.group.propose(command(number % 2, &number.to_string()));
-    let answers = node.run(futures_util::future::join_all((0..WRITES).map(propose)));
+    let answers = node.run_ahead(futures_util::future::join_all((0..WRITES).map(propose)));
 
     let told: Vec<u64> =
         answers.iter().map(|answer| answer.clone().expect("written").get_u64_le()).collect();
-    // How many share one depends on the threads; `proposal_rounds` tests that rule.
-    assert!(entries() - before < WRITES, "{WRITES} small writes at once share entries");
+    assert!(entries() - before <= WRITES / 4, "{WRITES} small writes at once share entries");
     // Each write to a register got a number of its own, and the write with the highest number is
     // the one that remains.
     let last = [0, 1].map(|register| {

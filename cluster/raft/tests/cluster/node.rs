@@ -4,9 +4,13 @@
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::maybe_done;
 use prometheus_client::registry::Registry;
 use spline_raft::{
     Address, Group, GroupId, HostId, LogCommand, NodeId, ProposeError, RaftConfig, RaftHost, Role,
@@ -22,6 +26,7 @@ use crate::machine::{Machine, Shared};
 pub(crate) const GROUP: GroupId = GroupId(7);
 /// The longest that any test waits for anything, far beyond what a slow machine needs.
 const PATIENCE: Duration = Duration::from_secs(60);
+const WORKERS: usize = 2;
 
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -51,7 +56,7 @@ impl Node {
         config.wal.spare_segments = 1;
         change(&mut config);
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
+            .worker_threads(WORKERS)
             .enable_all()
             .build()
             .unwrap();
@@ -87,6 +92,25 @@ impl Node {
 
     pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.as_ref().unwrap().block_on(work)
+    }
+
+    /// Like [`Node::run`], but no task of the host runs until `work` has to wait.
+    pub(crate) fn run_ahead<T>(&self, work: impl Future<Output = T>) -> T {
+        let block_a_worker = |_| {
+            let (sender, receiver) = mpsc::sync_channel(0);
+            self.runtime.as_ref().unwrap().spawn(async move { while receiver.recv().is_ok() {} });
+            sender.send(()).expect("the task has begun");
+            sender
+        };
+        let blocked: Vec<_> = (0..WORKERS).map(block_a_worker).collect();
+
+        self.run(async {
+            let mut work = pin!(maybe_done(tokio::task::unconstrained(work)));
+            work.as_mut().now_or_never();
+            drop(blocked);
+            work.as_mut().await;
+            work.take_output().unwrap()
+        })
     }
 
     pub(crate) fn propose(&self, register: u64, value: &str) -> Result<u64, ProposeError> {
