@@ -14,6 +14,7 @@ use std::path::Path;
 
 const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
 const MIXED_METADATA: &str = "metadata servers do not know the next level";
+const UNKNOWN_LEVEL: &str = "level=8 known=0-7";
 
 /// Stops a process with SIGTERM and starts it as another build.
 fn restart(process: &mut Process, is_next: bool) -> anyhow::Result<()> {
@@ -49,14 +50,14 @@ fn roll_chunkservers(
     })
 }
 
-/// Checks that a process of the older build does not start any more, and reports `why`.
-fn ensure_too_old(process: &mut Process, why: &str) -> anyhow::Result<()> {
+/// Checks that a process of the older build does not start any more, and gives one of `reasons`.
+fn ensure_too_old(process: &mut Process, reasons: &[&str]) -> anyhow::Result<()> {
     process.terminate(RECOVERY_LIMIT)?;
     process.play_next_build(false);
     process.start()?;
     let status = process.wait_for_end(RECOVERY_LIMIT)?;
     let said = process.log_tail();
-    ensure!(!status.success() && said.contains(why), "{status}\n{said}");
+    ensure!(!status.success() && reasons.iter().any(|it| said.contains(it)), "{status}\n{said}");
     process.play_next_build(true);
     process.start()
 }
@@ -77,6 +78,28 @@ fn newest_version(dir: &Path, is_kind: impl Fn(&Path) -> bool) -> anyhow::Result
     let (_, newest) = found.into_iter().max().context("no such file")?;
     let bytes = fs::read(newest)?;
     Ok(u32::from_le_bytes(bytes.get(8..12).context("too short")?.try_into()?))
+}
+
+/// Restarts the first chunkserver until it has a checkpoint in the next version. One stop may make
+/// none, because it has limited time, and skips copysets with little new log.
+fn ensure_next_checkpoint(cluster: &mut Cluster, clients: &Clients) -> anyhow::Result<()> {
+    const NEXT_VERSION: u32 = 6;
+    const RESTARTS_MAX: usize = 3;
+    let dir = cluster.data_dir(0);
+    let version = || newest_version(&dir, |path| path.ends_with("checkpoint"));
+
+    for _ in 0..RESTARTS_MAX {
+        if version().is_ok_and(|version| version == NEXT_VERSION) {
+            break;
+        }
+        clients.go_on()?;
+        restart(&mut cluster.chunkservers[0], true)?;
+        wait_until_healthy(cluster)?;
+    }
+
+    let version = version()?;
+    ensure!(version == NEXT_VERSION, "checkpoints are written in version {version}");
+    Ok(())
 }
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
@@ -110,12 +133,11 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
 
-    ensure_too_old(&mut cluster.mds, "start the newer binary")?;
-    ensure_too_old(&mut cluster.chunkservers[0], "level=8 known=0-7")?;
+    // A follower may have the level only in its log, and not yet in its tables.
+    ensure_too_old(&mut cluster.mds, &["newer binary", UNKNOWN_LEVEL])?;
+    ensure_too_old(&mut cluster.chunkservers[0], &[UNKNOWN_LEVEL])?;
     wait_until_healthy(cluster)?;
-    // It has made checkpoints when it stopped.
-    let version = newest_version(&cluster.data_dir(0), |path| path.ends_with("checkpoint"))?;
-    ensure!(version == 6, "checkpoints are written in version {version}");
+    ensure_next_checkpoint(cluster, &clients)?;
 
     restart(&mut cluster.gateway, false)?;
     cluster
