@@ -32,7 +32,7 @@ Reference = Mapping[str, str]
 class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
     """Volumes of a Spline cluster, attached by NVMe over TCP."""
 
-    VERSION = "0.3.0"
+    VERSION = "0.4.0"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         super().__init__(*args, **kwargs)

@@ -67,8 +67,16 @@ impl Level {
     pub const CODING: Self = Self::SPACE;
     /// Shared memory and RDMA may carry connections.
     pub const CARRIERS: Self = Self::SPACE;
+    /// Blocks and log records have checksums that are seeded with their address.
+    pub const SEEDED_CHECKSUMS: Self = Self(8);
+    /// A scrub repairs a replica that differs from the majority, and peers send doubtful blocks.
+    pub const MAJORITY_REPAIR: Self = Self::SEEDED_CHECKSUMS;
+    /// Stripes are read, repaired and rebuilt block by block.
+    pub const BLOCK_REPAIR: Self = Self::SEEDED_CHECKSUMS;
+    /// A mount's direct read names the log position that its replica must have applied.
+    pub const READ_POSITIONS: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.
-    const OWN: Self = Self::SPACE;
+    const OWN: Self = Self::SEEDED_CHECKSUMS;
 
     /// From its number.
     pub const fn new(raw: u32) -> Self {
@@ -246,8 +254,8 @@ mod tests {
         for known in [Level::oldest(), Level::newest()] {
             assert_eq!(known.ensure_known(), Ok(()));
         }
-        let refused = Level::new(9).ensure_known().expect_err("newer");
-        assert!(refused.ends_with("level=9 known=0-7") && refused.contains("install"), "{refused}");
+        let refused = Level::new(10).ensure_known().expect_err("newer");
+        assert!(refused.ends_with("level=10 known=0-8") && refused.contains("install"), "{refused}");
         assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");
