@@ -17,14 +17,13 @@ use crate::blocking::{blocking, to_completion};
 use crate::metrics::Metrics;
 use crate::store::chunk_map::Slot;
 use crate::store::resource_waits::WaitGuard;
-use crate::store::{ChunkStore, Disk, Maps, Merge, Miss, StoreError, UnsyncedChanges};
-use bytes::Bytes;
+use crate::store::{ChunkStore, Disk, Maps, Miss, StoreError, UnsyncedChanges};
+use checkpoint::Meta;
 use checkpoint::map_file::MapFile;
-use checkpoint::{Meta, boot_id};
 use command::{Command, encode_answer};
 use fence::FenceTable;
 use futures_util::future::{BoxFuture, join_all};
-use last_change::{ChunkIndexes, Freshness, PieceIndexes};
+use last_change::{Freshness, PieceIndexes};
 use spline_atomic_file::sync_directory;
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{
@@ -66,24 +65,6 @@ impl ReplicaFiles {
     /// If a file can not be read or decoded.
     pub fn load(disk: &Disk, copyset: CopysetId, dir: &Path) -> io::Result<Self> {
         let (mut meta, mut map_file) = Meta::open(dir, copyset)?;
-        if !meta.boot.is_empty() && meta.boot == checkpoint::plain_boot_id() {
-            // An older build has made it since the machine started. See `boot_id`.
-            meta.boot = boot_id();
-            meta.maps.extend(map_file.maps.clone());
-            let freshness = map_file.freshness.clone();
-            if let Err(error) =
-                meta.record(&mut map_file, &freshness, dir, copyset, disk.level.get())
-            {
-                tracing::warn!(
-                    %copyset,
-                    %error,
-                    "could not rewrite the checkpoint; stop this server in order before going back \
-                     to an older build"
-                );
-            }
-            (meta, map_file) = Meta::open(dir, copyset)?;
-        }
-
         let mut arriving = IncomingMaps::load(dir, copyset, meta.position)?;
         // The process before may have died between a rename and its sync. Older files must not come
         // back once their slots are used again.
@@ -118,8 +99,6 @@ pub struct Shared {
     /// After a start, the log is applied again up to this index. `u64::MAX` until the index is
     /// known.
     pub replay_until: AtomicU64,
-    /// What a checksum mismatch means while the log is applied again.
-    replay: Merge,
     /// The index of the last entry that was given to `apply`, or that came with a replica transfer.
     pub begun: AtomicU64,
     /// Counts the start and the end of each exchange of the state for that of a replica transfer.
@@ -144,8 +123,6 @@ pub struct Shared {
     pub stop: CancellationToken,
     /// Counters of the process.
     pub metrics: Arc<Metrics>,
-    /// The machine's [`boot_id`]. Read once, because that needs a free descriptor.
-    boot: Bytes,
     /// The last durable checkpoint, without its maps.
     durable: Mutex<Meta>,
     /// Held on a blocking thread while the checkpoint on disk is replaced, by a checkpoint or by a
@@ -173,18 +150,12 @@ impl Shared {
         let fence = RwLock::new(durable.fence.clone());
         let freshness = map_file.freshness.iter().map(|(id, changed_at)| (*id, [*changed_at; _]));
 
-        let is_same_boot = !durable.boot.is_empty()
-            && [boot_id(), checkpoint::plain_boot_id()].contains(&durable.boot);
-        let replay = if is_same_boot { Merge::Kept } else { Merge::Mixed };
-
         Self {
             copyset,
             dir,
             store,
             fence,
             replay_until: AtomicU64::new(u64::MAX),
-            replay,
-            boot: boot_id(),
             begun: AtomicU64::default(),
             installs: AtomicU64::default(),
             first_stripes: AtomicU64::default(),
@@ -309,28 +280,12 @@ impl Shared {
         *self.durable.lock().expect("no panic under the lock") = without_maps;
     }
 
-    /// Replaces the checkpoint's file. After a crash of the machine, slots may be torn until the
-    /// whole log was applied again. A checkpoint before that names no boot, or the next process
-    /// would take torn blocks for damaged.
-    fn save(
-        &self,
-        meta: &Meta,
-        map_file: &mut MapFile,
-        freshness: &ChunkIndexes,
-    ) -> io::Result<()> {
-        let until = self.replay_until.load(Ordering::Acquire);
-        let is_mixed =
-            self.replay == Merge::Mixed && meta.position.is_none_or(|at| at.index < until);
-        let meta = if is_mixed { &Meta { boot: Bytes::new(), ..meta.clone() } } else { meta };
-        meta.record(map_file, freshness, &self.dir, self.copyset, self.level())
-    }
-
     /// Makes a checkpoint durable, unless a replica transfer has brought a newer one since. Blocks.
     fn record(&self, meta: &Meta) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
         if self.durable().position <= meta.position {
             let freshness = self.freshness().newest(meta.living());
-            self.save(meta, &mut map_file, &freshness)?;
+            meta.record(&mut map_file, &freshness, &self.dir, self.copyset, self.level())?;
             self.set_durable(meta);
         }
         Ok(())
@@ -340,7 +295,8 @@ impl Shared {
     /// Blocks.
     fn record_transfer(&self, meta: &Meta, freshness: &Freshness) -> io::Result<()> {
         let mut map_file = self.recording.lock().expect("no panic under the lock");
-        self.save(meta, &mut map_file, &freshness.newest(meta.living()))?;
+        let freshness = freshness.newest(meta.living());
+        meta.record(&mut map_file, &freshness, &self.dir, self.copyset, self.level())?;
         self.set_durable(meta);
         Ok(())
     }
@@ -486,8 +442,7 @@ impl CheckpointJob for Job {
             let Job { mut unsynced, fence, shared } = *self;
             let _checkpointing = shared.store.disk().checkpointing();
             let Checkpoint { position, membership } = checkpoint;
-            let boot = shared.boot.clone();
-            let meta = Meta { position, membership, fence, maps: Maps::new(), boot };
+            let meta = Meta { position, membership, fence, maps: Maps::new() };
             let replay_until = shared.replay_until.load(Ordering::Acquire);
             if position.is_some_and(|position| position.index >= replay_until) {
                 unsynced.end_doubts();

@@ -28,7 +28,7 @@ pub mod slot_io;
 pub mod stripe;
 mod unmerged_chunks;
 
-pub use chunk::{Chunk, Merge};
+pub use chunk::{Chunk, WriteMode};
 pub use chunk_store::{ChunkStore, Maps, MergeObstacle, UnsyncedChanges};
 pub use map_history::MapId;
 pub use slabs::{Reservation, Slabs};

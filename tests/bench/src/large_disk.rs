@@ -14,7 +14,7 @@ use anyhow::{Context, ensure};
 use load::Sample;
 use rand::seq::SliceRandom;
 use spline_chunkserver::state_machine::checkpoint::Meta;
-use spline_chunkserver::store::checksum::{self, ZERO_BLOCK};
+use spline_chunkserver::store::checksum::{BlockId, SumKind, ZERO_BLOCK};
 use spline_chunkserver::store::chunk_map::{Map, PART_BLOCKS, PARTS, Slot};
 use spline_chunkserver::store::slab::{Kind, SLOT_BYTES, STEP, Slab};
 use spline_chunkserver::store::slabs::SPARSE_MARK;
@@ -101,7 +101,8 @@ impl Layout {
                     map.slots().filter(|(_, slot)| Page::of(*slot).first_slot() == *slot)
                 {
                     let slab = &slabs[slabs.partition_point(|slab| slab.first <= slot.0) - 1];
-                    let sum = checksum::of_block(chunk, part as u32 * PART_BLOCKS, &ZERO_BLOCK);
+                    let block = BlockId::of_chunk(chunk, part as u32 * PART_BLOCKS);
+                    let sum = block.sum(SumKind::Seeded, &ZERO_BLOCK);
                     let file = File::options().write(true).open(slab.path())?;
                     file.write_all_at(&sum.to_le_bytes(), slab.sums_at(slot))?;
                     samples.push(Sample {

@@ -32,7 +32,7 @@ fn write_chunk(path: &Path, id: ChunkId, block: usize, byte: u8) {
     let file = File::create(path).expect("creates");
     file.write_all_at(&header(id, 1, 0), 0).expect("writes");
     file.write_all_at(&header(id, 2, block), 4096).expect("writes");
-    let sum = checksum::of_block(id, block as u32, &data);
+    let sum = checksum::BlockId::of_chunk(id, block as u32).sum(checksum::SumKind::Crc, &data);
     file.write_all_at(&sum.to_le_bytes(), 8192 + 4 * block as u64).expect("writes");
     file.write_all_at(&data, 24_576 + 4096 * block as u64).expect("writes");
     file.set_len(24_576 + (16 << 20)).expect("grows");

@@ -7,7 +7,7 @@
 
 use super::index::{self, Entry, RECORD_DELETIONS, RECORD_ENTRIES};
 use crate::blocking::blocking;
-use crate::store::checksum::of_fragment_block;
+use crate::store::checksum::{BlockId, SumKind};
 use crate::store::chunk_map::{PART_BLOCKS, Slot};
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::{Address, Miss, Page};
@@ -16,7 +16,6 @@ use crate::store::{Slabs, SlotIo, StoreError};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use spline_atomic_file::sync_directory;
-use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -24,7 +23,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 /// The slots of one write. A sync of the log queues behind it.
 const WRITE_SLOTS: usize = 8;
 /// A shorter index is not rewritten, because that costs more syncs than it saves.
@@ -145,8 +143,10 @@ impl Shard {
     ) -> Result<Option<Bytes>, StoreError> {
         let first = Address::new(slot, blocks.start % PART_BLOCKS);
         let read = self.io.read(first, blocks.len()).await?;
-        let sound =
-            read.filter(|(data, sums)| checksums(id, blocks.start, data).eq(sums.iter().copied()));
+        let likely = SumKind::at(self.io.slabs.level());
+        let sound = read.filter(|(data, sums)| {
+            BlockId::of_fragment(id, blocks.start).check_run(data, sums, likely).is_some()
+        });
         if sound.is_none() {
             // A page of checksums that could not be read is tried again the next time.
             self.io.forget(first, blocks.len());
@@ -161,7 +161,8 @@ impl Shard {
         let mut first = 0;
         for run in fragment.slots.chunk_by(are_neighbours).flat_map(|it| it.chunks(WRITE_SLOTS)) {
             let piece = data.split_to(run.len() * SLOT_BYTES as usize);
-            let sums = Vec::from_iter(checksums(id, first, &piece));
+            let kind = SumKind::at(self.io.slabs.level());
+            let sums = Vec::from_iter(BlockId::of_fragment(id, first).sums(kind, &piece));
             self.io.write_slots(run[0], piece).await?;
             self.io.set_sums(Address::new(run[0], 0), &sums);
             first += sums.len() as u32;
@@ -292,9 +293,4 @@ fn release(fragments: impl IntoIterator<Item = Arc<Fragment>>) {
 
 fn are_neighbours(slot: &Slot, next: &Slot) -> bool {
     next.0 == slot.0 + 1
-}
-
-fn checksums(id: FragmentId, first: u32, data: &[u8]) -> impl Iterator<Item = u32> {
-    let blocks = (first..).zip(data.as_chunks::<BLOCK>().0);
-    blocks.map(move |(block, bytes)| of_fragment_block(id, block, bytes))
 }

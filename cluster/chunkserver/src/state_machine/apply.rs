@@ -5,13 +5,13 @@
 
 use super::{CopysetMachine, SHORT_RETRY, Shared, Work, patiently};
 use crate::state_machine::blobs;
-use crate::state_machine::command::{Command, decode_eras, filled_range, fits};
+use crate::state_machine::command::{Command, decode_eras, filled_range, fits, sum_kind};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::fence::eras::LivingSnapshots;
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, NewStripe, PartsInSlots, Steps};
 use crate::store::stripe::StripeId;
-use crate::store::{MapId, Merge, MergeObstacle, StoreError};
+use crate::store::{MapId, MergeObstacle, StoreError, WriteMode};
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{LogCommand, LogPosition};
 use spline_types::{
@@ -117,7 +117,7 @@ impl CopysetMachine {
                 payload: &logged.payload,
                 placed: placed(logged),
                 now,
-                merge: Merge::Verified,
+                mode: WriteMode { sums: sum_kind(&logged.meta), is_replayed: false },
             };
             let new = self.shared.store.parts_without_slot(&change);
             parts.extend(new.iter().map(|part| (command.chunk, part, now.era)));
@@ -226,7 +226,8 @@ impl CopysetMachine {
         let io = &store.disk().io;
         let fill = || async {
             io.until_room(false).await?;
-            io.retry(|| store.fill(chunk, stripe, range, &logged.payload)).await
+            io.retry(|| store.fill(chunk, stripe, range, &logged.payload, sum_kind(&logged.meta)))
+                .await
         };
         patiently(&self.shared, Work::Entry, fill).await.map(Ok)
     }
@@ -248,14 +249,13 @@ impl CopysetMachine {
         {
             shared.freshness().note(command.chunk, command.range, index);
         }
-        let replaying = index <= shared.replay_until.load(Ordering::Acquire);
-        let merge = if replaying { shared.replay } else { Merge::Verified };
+        let is_replayed = index <= shared.replay_until.load(Ordering::Acquire);
         let change = Change {
             command: &command,
             payload: &logged.payload,
             placed: placed(logged),
             now,
-            merge,
+            mode: WriteMode { sums: sum_kind(&logged.meta), is_replayed },
         };
 
         let io = &shared.store.disk().io;

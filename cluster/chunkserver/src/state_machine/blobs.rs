@@ -12,8 +12,8 @@
 //! u16 | slot u32 for each part | checksum u32 for each block.
 
 use crate::metrics::Metrics;
-use crate::state_machine::command::Command;
-use crate::store::checksum;
+use crate::state_machine::command::{Command, sum_kind};
+use crate::store::checksum::{BlockId, SumKind};
 use crate::store::chunk_map::{PART_BLOCKS, Slot};
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{Slabs, SlotIo};
@@ -21,7 +21,7 @@ use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::{BoxFuture, join_all};
 use spline_disk::AlignedBuffer;
 use spline_raft::{Blob, BlobStore, LogCommand};
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
+use spline_types::limits::CHUNK_PART_BYTES;
 use spline_types::{ChunkId, ChunkIndex, ChunkOp, VolumeId};
 use std::collections::HashMap;
 use std::io;
@@ -32,7 +32,6 @@ use std::sync::{Arc, Mutex};
 
 const VERSION: u8 = 1;
 const PART: usize = CHUNK_PART_BYTES as usize;
-const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 /// Chunks of which it is known where the last large write ended. Guests seldom write more places in
 /// a row at once.
 const TRAILS_MAX: usize = 1024;
@@ -103,10 +102,9 @@ impl BlobStore for LargeWrites {
         let take = |(command, range): &(&LogCommand, Range<usize>)| {
             let (chunk, _, first) = whole_parts(command)?;
             let slots = self.take_slots(chunk, first, range.len() / PART)?;
-            let first_block = first as u32 * PART_BLOCKS;
-            let blocks = (first_block..).zip(command.payload[range.clone()].as_chunks::<BLOCK>().0);
-            let sums =
-                blocks.map(|(block, bytes)| checksum::of_block(chunk, block, bytes)).collect();
+            let first_block = BlockId::of_chunk(chunk, first as u32 * PART_BLOCKS);
+            let data = &command.payload[range.clone()];
+            let sums = first_block.sums(sum_kind(&command.meta), data).collect();
             let slabs = Arc::clone(&self.io.slabs);
             Some(Parts { slabs, chunk, first, slots, sums, is_ended: AtomicBool::default() })
         };
@@ -192,10 +190,9 @@ impl Blob for Parts {
         }
 
         let data = data.freeze();
-        let first = self.first as u32 * PART_BLOCKS;
-        let mut blocks = (first..).zip(data.as_chunks::<BLOCK>().0).zip(&self.sums);
-        let is_sound = blocks
-            .all(|((block, bytes), sum)| checksum::of_block(self.chunk, block, bytes) == *sum);
+        let first = BlockId::of_chunk(self.chunk, self.first as u32 * PART_BLOCKS);
+        let likely = SumKind::at(self.slabs.level());
+        let is_sound = first.check_run(&data, &self.sums, likely).is_some();
         if is_sound && !data.is_empty() { Ok(data) } else { Err(damaged()) }
     }
 

@@ -13,8 +13,8 @@
 //! Fence: mark count u32, (volume u64, epoch u64, floor u64)* | deleted count u32, (volume u64)*.
 //!
 //! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader
-//! must know every section with an even tag, and skips unknown ones with an odd tag. Tag 1: the
-//! boot id of the machine. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
+//! must know every section with an even tag, and skips unknown ones with an odd tag. Tag 1 is taken:
+//! older builds write it. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
 //! [`crate::store::chunk_map`])*. Tag 4, instead of tag 2: the part of a [map
 //! file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running
 //! replica writes tag 4. Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume
@@ -54,8 +54,6 @@ const VERSIONS: Versions = Versions::new(&[
 ]);
 const MAPS: u32 = 3;
 const MAGIC: &[u8; 8] = b"SPLCSMET";
-/// Tag of the section with the boot id.
-const BOOT: u32 = 1;
 /// Tag of the section with the chunks.
 const CHUNKS: u32 = 2;
 /// Tag of the section that names a map file.
@@ -80,9 +78,6 @@ pub struct Meta {
     pub fence: FenceTable,
     /// The chunks that existed.
     pub maps: Maps,
-    /// Boot id of the machine when the checkpoint was made. As long as it has not changed, no block
-    /// is torn.
-    pub boot: Bytes,
 }
 
 /// Encodes a position: whether there is one u8, term u64, node u64, index u64.
@@ -102,22 +97,6 @@ pub fn take_position(body: &mut &[u8]) -> Result<Option<LogPosition>, String> {
     let mut number = || body.try_get_u64_le().map_err(short);
     let position = LogPosition { term: number()?, node: number()?, index: number()? };
     Ok((has == 1).then_some(position))
-}
-
-/// Returns what a checkpoint names as the machine's boot; empty if that is not available.
-///
-/// It has a suffix, so that builds without a write buffer take it for another boot. After a kill
-/// they expect a checksum to be at most one merge ahead of its block, and would take other blocks
-/// for damaged.
-pub fn boot_id() -> Bytes {
-    let plain = plain_boot_id();
-    if plain.is_empty() { plain } else { [&plain[..], b"+buffered"].concat().into() }
-}
-
-/// Returns the machine's boot id, as those builds name it.
-pub fn plain_boot_id() -> Bytes {
-    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Bytes::copy_from_slice(text.trim().as_bytes())
 }
 
 impl Meta {
@@ -150,7 +129,7 @@ impl Meta {
         put_fence(&mut out, &self.fence);
 
         let (mut eras, mut coding) = (Vec::new(), Vec::new());
-        let mut sections = vec![(BOOT, &self.boot[..]), maps];
+        let mut sections = vec![maps];
         if !self.fence.eras().is_empty() {
             put_eras(&mut eras, &self.fence);
             sections.push((ERAS, &eras));
@@ -223,7 +202,7 @@ impl Meta {
         let membership = Bytes::copy_from_slice(&body[..length]);
         body.advance(length);
         let fence = take_fence(body)?;
-        Ok(Self { position, membership, fence, maps: Maps::new(), boot: Bytes::new() })
+        Ok(Self { position, membership, fence, maps: Maps::new() })
     }
 
     fn take_sections(&mut self, mut body: &[u8]) -> Result<Prefix, String> {
@@ -234,7 +213,6 @@ impl Meta {
             let (mut section, rest) = body.split_at(length);
             body = rest;
             match tag {
-                BOOT => self.boot = Bytes::copy_from_slice(section),
                 CHUNKS => self.maps = take_maps(&mut section)?,
                 ERAS => take_eras(&mut section, &mut self.fence)?,
                 CODING => {
@@ -489,8 +467,8 @@ mod tests {
         let mut map = Map::default();
         map.put(0, Slot(6), 3);
         let position = Some(LogPosition { term: 1, node: 2, index: 3 });
-        let (membership, boot) = (Bytes::from_static(b"mm"), Bytes::from_static(b"boot"));
-        Meta { position, membership, fence, maps: Maps::from([(ID.into(), Arc::new(map))]), boot }
+        let membership = Bytes::from_static(b"mm");
+        Meta { position, membership, fence, maps: Maps::from([(ID.into(), Arc::new(map))]) }
     }
 
     /// The bytes between the version and the chunks or sections.
@@ -525,8 +503,8 @@ mod tests {
             b"\x01\0\0\0\x01\0\0\0\x04\0\0\0boot",
         ]);
         let without_maps = Meta { maps: Maps::new(), ..meta() };
-        for (bytes, version, boot) in [(first, 1, Bytes::new()), (second, 2, meta().boot)] {
-            let expected = (Meta { boot, ..without_maps.clone() }, version, vec![ID]);
+        for (bytes, version) in [(first, 1), (second, 2)] {
+            let expected = (without_maps.clone(), version, vec![ID]);
             assert_eq!(Meta::decode_older(&bytes, COPYSET), Ok(expected));
             assert!(Meta::decode(&bytes, COPYSET).is_err_and(|why| why.contains("not taken over")));
         }
@@ -537,15 +515,13 @@ mod tests {
         let bytes = meta().encode(COPYSET, Level::FIRST);
         let mut present = [0; 33];
         present[1] = 1;
-        let sections = [
-            &b"\x02\0\0\0\x01\0\0\0\x04\0\0\0boot\x02\0\0\0\x37\0\0\0"[..],
-            &CHUNK,
-            &present,
-            &[6, 0, 0, 0, 3, 0],
-        ]
-        .concat();
-        assert_eq!(bytes, sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]));
-        assert_eq!(Meta::decode(&bytes, COPYSET), Ok((meta(), Prefix::default())));
+        let chunks = [&b"\x02\0\0\0\x37\0\0\0"[..], &CHUNK, &present, &[6, 0, 0, 0, 3, 0]].concat();
+        let with = |before: &[u8]| sealed(&[b"SPLCSMET\x03\0\0\0", &head(), before, &chunks]);
+        assert_eq!(bytes, with(b"\x01\0\0\0"));
+        let with_boot_id = with(b"\x02\0\0\0\x01\0\0\0\x04\0\0\0boot");
+        for bytes in [&bytes, &with_boot_id] {
+            assert_eq!(Meta::decode(bytes, COPYSET), Ok((meta(), Prefix::default())));
+        }
         assert!(Meta::decode_older(&bytes, COPYSET).is_err());
     }
 
@@ -588,7 +564,7 @@ mod tests {
         let golden = sealed(&[
             b"SPLCSMET\x03\0\0\0",
             &head(),
-            b"\x03\0\0\0\x01\0\0\0\x04\0\0\0boot\x02\0\0\0\x3a\0\0\0",
+            b"\x02\0\0\0\x02\0\0\0\x3a\0\0\0",
             &CHUNK,
             b"\x80\x04\0\0\0\0\0\0\0",
             &[0; 33],
@@ -607,7 +583,7 @@ mod tests {
             let bytes = sealed(&[b"SPLCSMET\x03\0\0\0", &head(), &sections]);
             Meta::decode(&bytes, COPYSET).map(|(meta, _)| meta)
         };
-        assert_eq!(with(0x21), Ok(Meta { boot: Bytes::new(), maps: Maps::new(), ..meta() }));
+        assert_eq!(with(0x21), Ok(Meta { maps: Maps::new(), ..meta() }));
         assert!(with(0x22).is_err_and(|why| why.contains("tag=34")));
     }
 

@@ -23,6 +23,7 @@
 //! stored.
 
 use super::fence::coding::{PendingStripe, put_table, take_table};
+use crate::store::checksum::SumKind;
 use crate::store::stripe::StripeId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use spline_raft::{Answer, LogCommand};
@@ -35,10 +36,13 @@ use spline_types::{
 
 /// Versions of the encoding.
 const VERSIONS: Versions = Versions::new(&[
-    (3, Level::CODING),    // begin, finish, fill, set shards
-    (2, Level::SNAPSHOTS), // seal, living snapshots, roll back
-    (1, Level::FIRST),     // chunk, fence, delete volume
+    (SEEDED, Level::SEEDED_CHECKSUMS), // blocks get seeded checksums
+    (3, Level::CODING),                // begin, finish, fill, set shards
+    (2, Level::SNAPSHOTS),             // seal, living snapshots, roll back
+    (1, Level::FIRST),                 // chunk, fence, delete volume
 ]);
+
+const SEEDED: u32 = 4;
 
 const CHUNK: u8 = 1;
 const FENCE: u8 = 2;
@@ -215,6 +219,13 @@ impl Command {
     }
 }
 
+/// The checksums that the blocks of a logged command get. Its version decides, so that all replicas
+/// agree, whichever level they have heard of.
+pub fn sum_kind(meta: &[u8]) -> SumKind {
+    let is_seeded = meta.first().is_some_and(|version| u32::from(*version) >= SEEDED);
+    if is_seeded { SumKind::Seeded } else { SumKind::Crc }
+}
+
 /// Whether view, range and the length of the payload fit a command's operation.
 pub fn fits(command: &ChunkCommand, payload: usize) -> bool {
     let ChunkCommand { op, range, view, .. } = *command;
@@ -369,6 +380,14 @@ mod tests {
             assert_eq!(command.encode(Bytes::new(), Level::SALVAGE).meta, golden);
             assert_eq!(Command::decode(&golden), Ok(command));
         }
+    }
+
+    #[test]
+    fn the_version_of_an_entry_chooses_its_checksums() {
+        let meta = |level| Command::DeleteVolume(VolumeId::new(7)).encode(Bytes::new(), level).meta;
+        let metas = [Level::CODING, Level::SEEDED_CHECKSUMS].map(meta);
+        assert_eq!(metas.each_ref().map(|meta| meta[0]), [3, 4]);
+        assert_eq!(metas.map(|meta| sum_kind(&meta)), [SumKind::Crc, SumKind::Seeded]);
     }
 
     #[test]

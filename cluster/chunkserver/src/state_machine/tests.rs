@@ -8,6 +8,7 @@ use crate::state_machine::command::{Command, decode_answer};
 use crate::store::chunk_map::Start;
 use crate::store::slabs::tests::opened;
 use crate::store::slot_io::tests::{Running, wait};
+use bytes::Bytes;
 use futures_util::FutureExt;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
@@ -288,8 +289,7 @@ async fn a_transfer_is_adopted_whole_or_not_at_all() {
         if is_saved {
             // The process dies before anything else happens.
             let Checkpoint { position, membership } = from.machine.checkpoint();
-            let meta =
-                Meta { position, membership, fence: staged.fence.clone(), maps, boot: boot_id() };
+            let meta = Meta { position, membership, fence: staged.fence.clone(), maps };
             meta.save(to.dir.path(), COPYSET, Level::FIRST).expect("saves");
         }
         for _ in 0..2 {
@@ -572,28 +572,6 @@ async fn a_write_that_is_held_up_holds_up_nobody_else() {
     open.send_replace(true);
     assert_eq!(merging.await, Ok(()));
     assert_eq!(replica.read(chunk(1, 0), 4), b"new\x05");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_of_a_build_without_a_write_buffer_is_marked_before_anything_is_applied() {
-    let mut replica = Replica::new();
-    replica.shared.replay_until.store(0, Ordering::Release);
-    assert_eq!(replica.apply(1, write(chunk(1, 0), 1, 1, 1, 3), b"one").await, Ok(()));
-    replica.checkpoint(1).await;
-    let dir = replica.kill();
-    let load = || Meta::load(dir.path(), COPYSET).expect("loads");
-    let marked = load();
-    assert_ne!(marked.boot, checkpoint::plain_boot_id());
-    Meta { boot: checkpoint::plain_boot_id(), ..load() }
-        .save(dir.path(), COPYSET, Level::FIRST)
-        .expect("saves");
-
-    let replica = Replica::open(&dir);
-    assert_eq!((load(), replica.shared.replay), (marked, Merge::Kept));
-    assert_eq!(
-        (replica.read(chunk(1, 0), 3), replica.shared.store.disk().slabs.usage().used),
-        (b"one".into(), 64 << 10)
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

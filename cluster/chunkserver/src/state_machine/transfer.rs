@@ -81,12 +81,12 @@ impl StagedTransfer {
 
         // All that takes time for each map is done on a blocking thread.
         let Checkpoint { position, membership } = checkpoint.clone();
-        let (fence, boot) = (self.fence.clone(), shared.boot.clone());
+        let fence = self.fence.clone();
         let (to, recipes) = (Arc::clone(shared), Arc::clone(&self.recipes));
         let freshness = self.freshness.clone();
         let (maps, freshness) = blocking(move || {
             let maps = put_together(&recipes, maps)?;
-            let meta = Meta { position, membership, fence, maps, boot };
+            let meta = Meta { position, membership, fence, maps };
             to.record_transfer(&meta, &freshness).map(|()| (meta.maps, freshness))
         })
         .await?;

@@ -14,12 +14,11 @@
 //! is damaged. It is marked [`checksum::DAMAGED`], durably before its bytes change, until it is
 //! written whole or restored from a peer. So no reader ever gets its damaged bytes.
 //!
-//! While the log is applied again, the meaning of a mismatch depends on the crash. After a crash of
-//! the machine it means nothing ([`Merge::Mixed`]). After a crash of the process alone, no block is
-//! torn ([`Merge::Kept`]). A merged block reaches its slot only after its checksum, so the stored
-//! checksum is that of the stored block or of a later version. Applying the merges again passes
-//! through that version. A block that does not match is therefore *doubtful* until a log entry
-//! makes it match or writes it whole. If none does, it is damaged.
+//! While the log is applied again, a mismatch may be the crash's doing. A merged block reaches its
+//! slot only after its checksum is durable, so the stored checksum is that of a version which is as
+//! new as each sector of the block. Applying the merges again passes through that version, also
+//! from a torn block. A block that does not match is therefore *doubtful* until a log entry makes
+//! it match or writes it whole. If none does, it is damaged, and is restored from the peers.
 //!
 //! *one_name_to_change*: a slot that anything else names is never changed. The part gets another
 //! slot first ([`targets`]). Repairing is no change: it writes what the checksum says. Invariants:
@@ -33,7 +32,7 @@ mod targets;
 mod writes;
 
 use super::changed_maps::ChangedMaps;
-use super::checksum::{self, DAMAGED};
+use super::checksum::{self, BlockId, DAMAGED, SumKind};
 use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, parts_of, within};
 use super::map_history::{History, MapId};
 use super::part_layout::Layout;
@@ -54,17 +53,20 @@ pub(super) use writes::partial_blocks;
 
 const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 
-/// What a checksum mismatch means when a part is merged into a block.
+/// How a change treats checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Merge {
-    /// Nothing: the log is applied again after the machine crashed, and the slots may be any
-    /// mixture of old and new.
-    Mixed,
-    /// Damage, unless a later entry explains it: the log is applied again after only the process
-    /// crashed.
-    Kept,
-    /// Damage.
-    Verified,
+pub struct WriteMode {
+    /// The checksums that its blocks get.
+    pub sums: SumKind,
+    /// Whether it is applied again after a start. If it merges a part into a block that does not
+    /// match its checksum, a later entry may then explain that.
+    pub is_replayed: bool,
+}
+
+#[cfg(test)]
+impl WriteMode {
+    pub(crate) const FIRST: Self = Self { sums: SumKind::Seeded, is_replayed: false };
+    pub(crate) const REPLAYED: Self = Self { is_replayed: true, ..Self::FIRST };
 }
 
 /// What the chunks of a copyset have changed since its last checkpoint began. They share it.
@@ -106,7 +108,7 @@ struct State {
     /// Blocks for which a peer's bytes are out of date: the watched one if it was written since,
     /// and damaged ones written in part.
     overlaid: BTreeSet<u32>,
-    /// Blocks that match no checksum while the log is applied again after [`Merge::Kept`].
+    /// Blocks that match no checksum while the log is applied again.
     doubtful: BTreeSet<u32>,
     /// Whether the next checkpoint knows that it must capture the map.
     is_noted: bool,
@@ -157,6 +159,24 @@ impl Chunk {
     /// Which chunk.
     pub fn id(&self) -> ChunkId {
         self.id
+    }
+
+    fn block_id(&self, block: u32) -> BlockId {
+        BlockId::of_chunk(self.id, block)
+    }
+
+    /// The kind of checksum that a block gets outside the log, and that a check tries first.
+    fn newest_kind(&self) -> SumKind {
+        SumKind::at(self.io.slabs.level())
+    }
+
+    /// As [`BlockId::check_run`].
+    fn check(&self, first: u32, data: &[u8], sums: &[u32]) -> Option<SumKind> {
+        self.block_id(first).check_run(data, sums, self.newest_kind())
+    }
+
+    fn matches(&self, first: u32, data: &[u8], sums: &[u32]) -> bool {
+        self.check(first, data, sums).is_some()
     }
 
     /// Tells reads under way that a slot is given up. Called under the exclusive lock, before the

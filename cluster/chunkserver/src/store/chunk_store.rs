@@ -32,7 +32,7 @@ pub use merge::MergeObstacle;
 pub(crate) use snapshot_views::ChunkView;
 pub(crate) use totals::StoredBytes;
 
-use super::chunk::{Changes, Chunk, DamagedBlock, Merge, PartHash};
+use super::chunk::{Changes, Chunk, DamagedBlock, PartHash, WriteMode};
 use super::chunk_map::{Map, Parts, Slot};
 use super::map_history::MapId;
 use super::part_hash::HashMethod;
@@ -320,9 +320,9 @@ impl ChunkStore {
         id: ChunkId,
         range: ChunkRange,
         payload: &Bytes,
-        merge: Merge,
+        mode: WriteMode,
     ) -> Result<(), StoreError> {
-        self.change(id, |chunk| chunk.write(range, payload, merge))
+        self.change(id, |chunk| chunk.write(range, payload, mode))
     }
 
     /// As [`Chunk::put_parts`]. The chunk is created if it does not exist.
@@ -351,7 +351,7 @@ impl ChunkStore {
         &self,
         id: ChunkId,
         range: ChunkRange,
-        merge: Merge,
+        mode: WriteMode,
     ) -> Result<(), StoreError> {
         let mut at = range.offset();
         while at < range.end() {
@@ -359,7 +359,7 @@ impl ChunkStore {
             let length = end.min(range.end()) - at;
             let Some(part) = ChunkRange::new(at, length) else { break };
             self.change(id, |chunk| {
-                chunk.write(part, &Bytes::from_static(&ZEROS[..length as usize]), merge)
+                chunk.write(part, &Bytes::from_static(&ZEROS[..length as usize]), mode)
             })?;
             at += length;
         }
@@ -370,13 +370,18 @@ impl ChunkStore {
     ///
     /// # Errors
     /// As [`Chunk::discard`].
-    pub fn discard(&self, id: ChunkId, range: ChunkRange, merge: Merge) -> Result<(), StoreError> {
+    pub fn discard(
+        &self,
+        id: ChunkId,
+        range: ChunkRange,
+        mode: WriteMode,
+    ) -> Result<(), StoreError> {
         let Some(chunk) = self.get(id) else { return Ok(()) };
         if range == ChunkRange::whole() && chunk.map().history.bitmap.is_none() {
             self.remove(id);
             return Ok(());
         }
-        self.change(id, |chunk| chunk.discard(range, merge))
+        self.change(id, |chunk| chunk.discard(range, mode))
     }
 
     /// Adds a map, and returns the one that had its id. The store must be kept still.

@@ -7,7 +7,6 @@
 
 use crate::audit::Audit;
 use crate::until;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::metrics::Metrics;
@@ -66,17 +65,6 @@ fn slab_level() -> Level {
     if IS_BEFORE_CHECKSUM_LOG.load(Ordering::Relaxed) { Level::SNAPSHOTS } else { Level::newest() }
 }
 
-/// Makes the checkpoint in `dir` one of an earlier boot, because the boot id of this process can
-/// not change.
-pub(crate) fn reboot(dir: &Path, copyset: CopysetId) {
-    let (meta, mut map_file) = Meta::open(dir, copyset).expect("the checkpoint is whole");
-    let mut meta = Meta { boot: Bytes::from_static(b"earlier"), ..meta };
-    // With the same maps, the map file stays as the cut has left it.
-    meta.maps.extend(map_file.maps.clone());
-    let freshness = map_file.freshness.clone();
-    meta.record(&mut map_file, &freshness, dir, copyset, slab_level()).expect("saves");
-}
-
 pub(crate) struct Server {
     copysets: Copysets,
     blob_store: Arc<WatchedBlobStore>,
@@ -100,7 +88,6 @@ impl Server {
 
     /// Starts as after a power cut.
     pub(crate) async fn boot(dir: &Path) -> Self {
-        COPYSETS.into_iter().for_each(|id| reboot(&dir.join(format!("copysets/{id}")), id));
         Self::open(dir).await.serving().await
     }
 

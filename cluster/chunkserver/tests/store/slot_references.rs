@@ -2,8 +2,7 @@
 
 use crate::audit::parts;
 use crate::change::Change;
-use crate::replica::{COPYSET, GROUP, Replica, STALE, position, with_a_replica};
-use crate::server::reboot;
+use crate::replica::{GROUP, Replica, STALE, position, with_a_replica};
 use crate::until;
 use bytes::Bytes;
 use spline_chunkserver::store::StoreError;
@@ -167,10 +166,12 @@ fn a_torn_block_is_no_damage_after_a_second_start_either() {
         {
             replica.log(&[change]).await;
         }
+        replica.apply(4).await;
+        replica.shared.store.disk().io.flush().await.expect("is written");
         replica.stop();
-        // Of the last entry, one sector has reached the slot before the power cut.
+        // Of the block, only one sector of the last entry has reached the slot before the power cut.
+        write_slot(0, &[1; 4096]);
         write_slot(2048, &[4; 512]);
-        reboot(&dir, COPYSET);
         let mut replica = Replica::open(&dir).await;
         replica.apply(2).await;
         replica.checkpoint().await.expect("is durable");

@@ -4,7 +4,7 @@ use super::*;
 use crate::state_machine::tests::write_at;
 use crate::store::slabs::tests::{opened, until};
 use crate::store::slot_io::tests::{Running, wait};
-use crate::store::{ChunkStore, Disk, Maps, Merge};
+use crate::store::{ChunkStore, Disk, Maps, WriteMode};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use spline_raft::GroupId;
@@ -57,7 +57,7 @@ impl Bench {
         };
         let Some((whole, parts)) = entry.command.blob_ref.get() else {
             let payload = &entry.command.payload;
-            wait(self.running.io.retry(|| self.store.write(ID, range, payload, Merge::Verified)))
+            wait(self.running.io.retry(|| self.store.write(ID, range, payload, WriteMode::FIRST)))
                 .expect("writes");
             return entry;
         };

@@ -10,7 +10,7 @@ use super::{BLOCK, Chunk, blocks_of};
 use crate::blocking::blocking;
 use crate::decline::Decline;
 use crate::store::StoreError;
-use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
+use crate::store::checksum::{DAMAGED, SumKind, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
     Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within,
 };
@@ -104,14 +104,14 @@ impl Chunk {
     pub fn verify_run(&self, read: &RunRead, data: &[u8]) -> Option<Verified> {
         let RunRead { range, sums, releases } = read;
         let first = blocks_of(*range).start;
-        self.is_intact(first, data, sums, *releases).then(|| {
-            let (start, length) = (range.offset() as usize % BLOCK, range.length() as usize);
-            let crc = match sums[..] {
-                [sum] if length == BLOCK => checksum::crc_of_block(self.id, first, sum),
-                _ => None,
-            };
-            Verified { bytes: start..start + length, crc }
-        })
+        let kind = self.check_intact(first, data, sums, *releases)?;
+
+        let (start, length) = (range.offset() as usize % BLOCK, range.length() as usize);
+        let crc = match (kind, &sums[..]) {
+            (SumKind::Crc, [sum]) if length == BLOCK => self.block_id(first).crc_of(*sum),
+            _ => None,
+        };
+        Some(Verified { bytes: start..start + length, crc })
     }
 
     /// Reads a range, in pieces that follow one another. Only the slots are read, so coded blocks
@@ -230,7 +230,7 @@ impl Chunk {
     ) -> Result<BlockRuns, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
-            && self.is_intact(blocks.start, &data, &sums, releases)
+            && self.check_intact(blocks.start, &data, &sums, releases).is_some()
         {
             return Ok([BlockRun { first: blocks.start, data, sums, is_sound: true }].into());
         }
@@ -281,9 +281,16 @@ impl Chunk {
         Ok(try_join_all(parts_of(blocks).map(load)).await?.into_iter().flatten().collect())
     }
 
-    /// Whether blocks that were read match their checksums, and no slot was given up meanwhile.
-    fn is_intact(&self, first: u32, data: &[u8], sums: &[u32], releases: u64) -> bool {
-        self.matches(first, data, sums) && self.releases.load(Ordering::SeqCst) == releases
+    /// Checks blocks that were read. `None` also if a slot was given up meanwhile.
+    fn check_intact(
+        &self,
+        first: u32,
+        data: &[u8],
+        sums: &[u32],
+        releases: u64,
+    ) -> Option<SumKind> {
+        let kind = self.check(first, data, sums)?;
+        (self.releases.load(Ordering::SeqCst) == releases).then_some(kind)
     }
 
     /// Notes a read of hot data.
@@ -321,17 +328,6 @@ impl Chunk {
             }
         };
         Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
-    }
-
-    fn matches(&self, first: u32, data: &[u8], sums: &[u32]) -> bool {
-        self.checksums(first, data).eq(sums.iter().copied())
-    }
-
-    /// The checksums of whole blocks from `first` on.
-    pub(super) fn checksums(&self, first: u32, data: &[u8]) -> impl Iterator<Item = u32> {
-        (first..)
-            .zip(data.as_chunks::<BLOCK>().0)
-            .map(|(block, bytes)| checksum::of_block(self.id, block, bytes))
     }
 
     /// Returns the bytes of `range`, of which these blocks are there.

@@ -61,8 +61,7 @@ impl Chunk {
 
         let is_equal = other.stored_in(part, adopted)?.iter().all(|(block, stored)| {
             let wanted = &bytes[(block - first) as usize * BLOCK..][..BLOCK];
-            stored.bytes.as_deref() == Some(wanted)
-                && self.checksums(*block, wanted).eq([stored.sum])
+            stored.bytes.as_deref() == Some(wanted) && self.matches(*block, wanted, &[stored.sum])
         });
         if !is_equal {
             return Ok(0);

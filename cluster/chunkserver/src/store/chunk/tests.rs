@@ -17,14 +17,16 @@ fn range(offset: u32, length: usize) -> ChunkRange {
 fn written(io: &Arc<SlotIo>, volume: u64, map: Arc<Map>, bytes: &Bytes) -> Chunk {
     let id = ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(0) };
     let chunk = Chunk::new(id, map, io, &Arc::default());
-    wait(io.retry(|| chunk.write(range(0, bytes.len()), bytes, Merge::Verified))).expect("writes");
+    // Blocks of different volumes can match each other's CRC.
+    let mode = WriteMode { sums: SumKind::Crc, is_replayed: false };
+    wait(io.retry(|| chunk.write(range(0, bytes.len()), bytes, mode))).expect("writes");
     wait(io.flush()).expect("flushes");
     chunk
 }
 
 #[test]
 fn an_unreadable_block_is_damaged_and_not_fatal() {
-    for merge in [Merge::Verified, Merge::Kept, Merge::Mixed] {
+    for mode in [WriteMode::FIRST, WriteMode::REPLAYED] {
         let bad = Arc::new(AtomicU64::new(u64::MAX));
         let sector = Arc::clone(&bad);
         let faults = move |Access { kind, at, bytes }| {
@@ -46,7 +48,7 @@ fn an_unreadable_block_is_damaged_and_not_fatal() {
         assert_eq!(wait(chunk.verify(0..5)).expect("not fatal"), [2], "its neighbours are sound");
 
         let part =
-            wait(io.retry(|| chunk.write(range(2 * 4096 + 100, 50), &vec![7; 50].into(), merge)));
+            wait(io.retry(|| chunk.write(range(2 * 4096 + 100, 50), &vec![7; 50].into(), mode)));
         assert_eq!(part.expect("not fatal"), [DamagedBlock(2)]);
         let Blocks { sums, data, .. } = wait(chunk.export(2..3)).expect("not fatal");
         assert_eq!(sums, [(2, DAMAGED)]);
@@ -103,7 +105,7 @@ fn a_run_is_not_read_from_the_disk_while_the_write_buffer_has_a_block_of_it() {
     assert_eq!(begin(), Ok(()));
 
     let (_hold, block) = (io.hold(), vec![6; BLOCK].into());
-    wait(io.retry(|| chunk.write(range(4096, BLOCK), &block, Merge::Verified))).expect("writes");
+    wait(io.retry(|| chunk.write(range(4096, BLOCK), &block, WriteMode::FIRST))).expect("writes");
     assert_eq!(begin(), Err(crate::decline::Decline::Buffered));
 }
 
@@ -124,7 +126,9 @@ fn a_block_of_a_snapshot_is_cached_from_its_second_read_until_a_write() {
 /// Begins an import of these blocks. The bytes of each are its number.
 fn importing(chunk: &Chunk, blocks: Range<u32>) -> Import {
     let data = numbered(blocks.clone());
-    let sums = Vec::from_iter(blocks.clone().zip(chunk.checksums(blocks.start, &data)));
+    let sums = Vec::from_iter(
+        blocks.clone().zip(chunk.block_id(blocks.start).sums(SumKind::Seeded, &data)),
+    );
     chunk.begin_import(&sums, data)
 }
 

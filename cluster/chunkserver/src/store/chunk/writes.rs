@@ -6,9 +6,9 @@
 //! Must not know: which entry asked for the change.
 
 use super::targets::{Target, base_after};
-use super::{BLOCK, Chunk, Merge, Proof, State, blocks_of};
+use super::{BLOCK, Chunk, Proof, State, WriteMode, blocks_of};
 use crate::store::StoreError;
-use crate::store::checksum::{self, DAMAGED, Sums, ZERO_BLOCK};
+use crate::store::checksum::{DAMAGED, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{Location, PART_BLOCKS, Parts, Slot, part_of, parts_of, within};
 use crate::store::map_history::Moment;
 use crate::store::part_layout::{Layout, Placement};
@@ -51,7 +51,7 @@ impl Chunk {
         &self,
         range: ChunkRange,
         payload: &Bytes,
-        merge: Merge,
+        mode: WriteMode,
     ) -> Result<Vec<DamagedBlock>, StoreError> {
         debug_assert_eq!(payload.len(), range.length() as usize);
         if range.length() == 0 {
@@ -64,7 +64,7 @@ impl Chunk {
 
         // Only the first and the last block can be written in part.
         let merge = |part: ChunkRange| {
-            self.merged(&state, part.offset(), &bytes_of(part.offset(), part.end()), merge)
+            self.merged(&state, part.offset(), &bytes_of(part.offset(), part.end()), mode)
         };
         let edges = partial_blocks(range).map(merge).collect::<Result<Vec<_>, _>>()?;
         edges.iter().try_for_each(|edge| self.ensure_marked(&mut state, edge))?;
@@ -78,7 +78,7 @@ impl Chunk {
         let whole = range.offset().div_ceil(CHUNK_BLOCK_BYTES)..range.end() / CHUNK_BLOCK_BYTES;
         if !whole.is_empty() {
             let data = bytes_of(whole.start * CHUNK_BLOCK_BYTES, whole.end * CHUNK_BLOCK_BYTES);
-            let sums = Sums::from_iter(self.checksums(whole.start, &data));
+            let sums = Sums::from_iter(self.block_id(whole.start).sums(mode.sums, &data));
             self.put(&mut state, whole.start, data, &sums);
         }
         Ok(edges
@@ -139,7 +139,7 @@ impl Chunk {
     pub fn discard(
         &self,
         range: ChunkRange,
-        merge: Merge,
+        mode: WriteMode,
     ) -> Result<Vec<DamagedBlock>, StoreError> {
         let mut damaged = Vec::new();
         for part in partial_blocks(range) {
@@ -147,7 +147,7 @@ impl Chunk {
                 damaged.extend(self.write(
                     part,
                     &Bytes::from_static(&ZERO_BLOCK[..part.length() as usize]),
-                    merge,
+                    mode,
                 )?);
             }
         }
@@ -209,14 +209,12 @@ impl Chunk {
         let put = || {
             let state = self.exclusive();
             let Location::At(slot) = state.map.location(block) else { return Ok(None) };
-            let (stored_sum, sum) = (
-                self.sums(&state.map, block..block + 1)?[0],
-                checksum::of_block(self.id, block, bytes),
-            );
+            let stored_sum = self.sums(&state.map, block..block + 1)?[0];
+            let matched = self.check(block, bytes, &[stored_sum]);
+            let sum = self.block_id(block).sum(matched.unwrap_or(self.newest_kind()), bytes);
             let is_same = |(_, stored): &(u32, StoredBlock)| stored.bytes.as_ref() == Some(bytes);
             let is_sound = |(_, stored): &(u32, StoredBlock)| {
-                let found = stored.bytes.as_ref().map(|it| checksum::of_block(self.id, block, it));
-                found == Some(stored_sum)
+                stored.bytes.as_ref().is_some_and(|found| self.matches(block, found, &[stored_sum]))
             };
 
             let fits = bytes.len() == BLOCK
@@ -224,7 +222,7 @@ impl Chunk {
                 && !state.is_unknown(block, stored_sum)
                 && !state.overlaid.contains(&block)
                 && match proof {
-                    Proof::Checksum => sum == stored_sum,
+                    Proof::Checksum => matched.is_some(),
                     Proof::Bytes => {
                         self.stored(&state.map, &(block..block + 1))?.iter().any(is_same)
                     }
@@ -299,7 +297,7 @@ impl Chunk {
                 state.doubtful.remove(&block);
             } else {
                 let _ = self.make_own(&mut state, &(block..block + 1))?;
-                let sum = checksum::of_block(self.id, block, &bytes);
+                let sum = self.block_id(block).sum(self.newest_kind(), &bytes);
                 self.put(&mut state, block, bytes, &[sum]);
             }
             *restored += 1;
@@ -314,7 +312,7 @@ impl Chunk {
         state: &State,
         offset: u32,
         part: &[u8],
-        merge: Merge,
+        mode: WriteMode,
     ) -> Result<MergedBlock, StoreError> {
         let block = offset / CHUNK_BLOCK_BYTES;
         debug_assert!(!state.map.has_coded(&(block..block + 1)), "a coded block is filled first");
@@ -326,8 +324,7 @@ impl Chunk {
             match stored.bytes {
                 Some(found) => {
                     bytes.copy_from_slice(&found);
-                    mismatch = Some(stored.sum)
-                        .filter(|sum| *sum != checksum::of_block(self.id, block, &found));
+                    mismatch = Some(stored.sum).filter(|sum| !self.matches(block, &found, &[*sum]));
                 }
                 None => {
                     tracing::error!(
@@ -341,11 +338,10 @@ impl Chunk {
         }
 
         bytes[offset as usize % BLOCK..][..part.len()].copy_from_slice(part);
-        let sum = checksum::of_block(self.id, block, &bytes);
-        let verdict = match (mismatch, merge) {
-            (Some(DAMAGED), _) | (Some(_), Merge::Verified) => Verdict::Damaged { is_marked },
-            (Some(kept), Merge::Kept) if kept != sum => Verdict::Doubtful(kept),
-            _ => Verdict::Sound(sum),
+        let verdict = match mismatch {
+            Some(kept) if kept == DAMAGED || !mode.is_replayed => Verdict::Damaged { is_marked },
+            Some(kept) if !self.matches(block, &bytes, &[kept]) => Verdict::Doubtful(kept),
+            _ => Verdict::Sound(self.block_id(block).sum(mode.sums, &bytes)),
         };
         Ok(MergedBlock { block, bytes: bytes.into(), verdict })
     }

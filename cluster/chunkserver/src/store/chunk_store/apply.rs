@@ -7,7 +7,7 @@
 
 use super::ChunkStore;
 use crate::store::StoreError;
-use crate::store::chunk::{Merge, partial_blocks};
+use crate::store::chunk::{WriteMode, partial_blocks};
 use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::Moment;
 use bytes::Bytes;
@@ -28,8 +28,8 @@ pub struct Change<'a> {
     pub placed: Option<PartsInSlots<'a>>,
     /// When it happens.
     pub now: Moment,
-    /// What a checksum mismatch means.
-    pub merge: Merge,
+    /// How it treats checksums.
+    pub mode: WriteMode,
 }
 
 /// Whole parts that lie in slots.
@@ -136,7 +136,7 @@ impl ChunkStore {
 
     /// Changes the data in a part of the command's range.
     fn change_range(&self, change: &Change<'_>, range: ChunkRange) -> Result<(), StoreError> {
-        let Change { command, payload, placed, merge, .. } = *change;
+        let Change { command, payload, placed, mode, .. } = *change;
         let id = command.chunk;
         let start = command.range.offset();
         let write =
@@ -145,13 +145,13 @@ impl ChunkStore {
                     id,
                     part,
                     &payload.slice((from - start) as usize..(to - start) as usize),
-                    merge,
+                    mode,
                 ),
                 None => Ok(()),
             };
         match (command.op, placed) {
-            (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, merge),
-            _ if payload.is_empty() => self.discard(id, range, merge),
+            (ChunkOp::WriteZeroes, _) => self.write_zeroes(id, range, mode),
+            _ if payload.is_empty() => self.discard(id, range, mode),
             (_, Some(PartsInSlots { first, slots, sums })) if range == command.range => {
                 write(start, first as u32 * CHUNK_PART_BYTES)?;
                 write((first + slots.len()) as u32 * CHUNK_PART_BYTES, range.end())?;

@@ -8,7 +8,8 @@
 
 use super::ChunkStore;
 use crate::store::StoreError;
-use crate::store::chunk::Merge;
+use crate::store::checksum::SumKind;
+use crate::store::chunk::WriteMode;
 use crate::store::chunk_map::{Map, Parts};
 use crate::store::map_history::MapId;
 use crate::store::stripe::{BlockSet, Stripe, StripeId};
@@ -109,6 +110,7 @@ impl ChunkStore {
         stripe: StripeId,
         range: ChunkRange,
         data: &Bytes,
+        sums: SumKind,
     ) -> Result<(), StoreError> {
         let coded = self.get(id).and_then(|chunk| chunk.map().history.coded.clone());
         let Some(coded) = coded.filter(|coded| coded.stripe.id == stripe) else { return Ok(()) };
@@ -122,7 +124,7 @@ impl ChunkStore {
                 id,
                 blocks,
                 &data.slice(skipped..skipped + length as usize),
-                Merge::Verified,
+                WriteMode { sums, is_replayed: false },
             )?;
         }
         Ok(())

@@ -5,6 +5,7 @@ mod many_maps;
 
 use super::*;
 use crate::store::Slabs;
+use crate::store::checksum::SumKind;
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::Start;
 use crate::store::map_history::Moment;
@@ -30,9 +31,8 @@ enum Op {
     Checkpoint,
     /// The flusher makes a round.
     Flush,
-    /// Whether the checksums reached their slabs before the crash, and how the log is applied
-    /// again.
-    Crash(bool, Merge),
+    /// Whether the checksums reached their slabs before the crash.
+    Crash(bool),
     /// Another map with the same slots is kept from here on.
     Keep,
 }
@@ -53,7 +53,7 @@ impl Bench {
     /// A store whose chunk begins with `length` times this byte.
     fn written(length: u32, byte: u8) -> Self {
         let bench = Self::new();
-        apply(&bench.store, &Op::Write(0, length, byte), Merge::Verified);
+        apply(&bench.store, &Op::Write(0, length, byte), WriteMode::FIRST);
         bench
     }
 
@@ -119,9 +119,9 @@ fn write_file(path: &std::path::Path, bytes: &[u8], at: u64) {
         .expect("writes");
 }
 
-fn write(store: &ChunkStore, id: ChunkId, at: u32, bytes: &[u8], merge: Merge) {
+fn write(store: &ChunkStore, id: ChunkId, at: u32, bytes: &[u8], mode: WriteMode) {
     let (range, bytes) = (range(at, bytes.len() as u32), Bytes::copy_from_slice(bytes));
-    wait(store.disk().io.retry(|| store.write(id, range, &bytes, merge))).expect("writes");
+    wait(store.disk().io.retry(|| store.write(id, range, &bytes, mode))).expect("writes");
 }
 
 fn id() -> ChunkId {
@@ -132,14 +132,14 @@ fn range(offset: u32, length: u32) -> ChunkRange {
     ChunkRange::new(offset, length).expect("inside")
 }
 
-fn apply(store: &ChunkStore, op: &Op, merge: Merge) {
+fn apply(store: &ChunkStore, op: &Op, mode: WriteMode) {
     let done = || match *op {
         Op::Write(at, len, byte) => {
-            store.write(id(), range(at, len), &vec![byte; len as usize].into(), merge)
+            store.write(id(), range(at, len), &vec![byte; len as usize].into(), mode)
         }
-        Op::Zero(at, len) => store.write_zeroes(id(), range(at, len), merge),
-        Op::Discard(at, len) => store.discard(id(), range(at, len), merge),
-        Op::DiscardAll => store.discard(id(), ChunkRange::whole(), merge),
+        Op::Zero(at, len) => store.write_zeroes(id(), range(at, len), mode),
+        Op::Discard(at, len) => store.discard(id(), range(at, len), mode),
+        Op::DiscardAll => store.discard(id(), ChunkRange::whole(), mode),
         Op::Checkpoint | Op::Flush | Op::Crash(..) | Op::Keep => Ok(()),
     };
     wait(store.disk().io.retry(done)).expect("applies");
@@ -165,8 +165,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => Just(Op::Checkpoint),
         1 => Just(Op::Keep),
         2 => Just(Op::Flush),
-        2 => (any::<bool>(), prop_oneof![Just(Merge::Kept), Just(Merge::Mixed)])
-            .prop_map(|(persisted, merge)| Op::Crash(persisted, merge)),
+        2 => any::<bool>().prop_map(Op::Crash),
     ]
 }
 
@@ -195,16 +194,16 @@ proptest! {
                         chunk.map(|chunk| (bench.store.fork(&chunk, chunk.key()), model.clone())),
                     );
                 }
-                Op::Crash(persisted, merge) => {
+                Op::Crash(persisted) => {
                     if *persisted {
                         wait(bench.store.unsynced().persist()).expect("writes");
                     }
                     bench.crash(&recorded);
-                    since.iter().for_each(|op| apply(&bench.store, op, *merge));
+                    since.iter().for_each(|op| apply(&bench.store, op, WriteMode::REPLAYED));
                     kept.clear();
                 }
                 op => {
-                    apply(&bench.store, op, Merge::Verified);
+                    apply(&bench.store, op, WriteMode::FIRST);
                     apply_model(&mut model, op);
                     since.push(op.clone());
                 }
@@ -244,12 +243,12 @@ fn damage_is_seen_and_never_spread() {
     assert_eq!(bench.read(8192, 100).expect("another block is sound"), vec![5; 100]);
     // Writing a part of the damaged block must not make the rest of it look sound, not even after a
     // restart.
-    apply(&bench.store, &Op::Write(4096, 512, 7), Merge::Verified);
+    apply(&bench.store, &Op::Write(4096, 512, 7), WriteMode::FIRST);
     assert!(matches!(bench.read(4096, 512), Err(StoreError::Corrupt { .. })));
-    apply(&bench.store, &Op::Write(4096, 512, 7), Merge::Mixed);
+    apply(&bench.store, &Op::Write(4096, 512, 7), WriteMode::REPLAYED);
     assert!(matches!(bench.read(4096, 512), Err(StoreError::Corrupt { .. })));
     assert_eq!(bench.store.disk().damaged.get(), 5);
-    apply(&bench.store, &Op::Write(4096, 4096, 8), Merge::Verified);
+    apply(&bench.store, &Op::Write(4096, 4096, 8), WriteMode::FIRST);
     assert_eq!(bench.read(4096, 4096).expect("written whole"), vec![8; 4096]);
 }
 
@@ -260,7 +259,7 @@ fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     let chunk = bench.chunk();
     let kept = bench.store.fork(&chunk, chunk.key());
     // The part moves to a slot of its own, with the damaged block.
-    apply(&bench.store, &Op::Write(0, 4096, 9), Merge::Verified);
+    apply(&bench.store, &Op::Write(0, 4096, 9), WriteMode::FIRST);
     assert!(matches!(bench.read(0, 16_384), Err(StoreError::Corrupt { block: 1, .. })));
     assert!(bench.repair(&bench.chunk(), 1, &[5; 4096]), "its checksum is still known");
     assert_eq!(bench.read(4096, 4096).expect("is sound"), vec![5; 4096]);
@@ -283,7 +282,7 @@ fn a_write_in_which_the_process_died_is_no_damage() {
         let recorded = bench.checkpoint();
         let mut versions = vec![vec![1; 4096]];
         for part in &parts {
-            apply(&bench.store, part, Merge::Verified);
+            apply(&bench.store, part, WriteMode::FIRST);
             versions.push(bench.read(0, 4096).expect("reads"));
         }
         bench.write_raw(0, 0, &versions[flushed]);
@@ -293,7 +292,7 @@ fn a_write_in_which_the_process_died_is_no_damage() {
         for applied in 0..=parts.len() {
             bench.flush();
             bench.crash(&recorded);
-            parts[..applied].iter().for_each(|part| apply(&bench.store, part, Merge::Kept));
+            parts[..applied].iter().for_each(|part| apply(&bench.store, part, WriteMode::REPLAYED));
         }
         bench.store.unsynced().end_doubts();
         let is_unknown = wait(bench.chunk().is_unknown(0)).expect("reads");
@@ -310,10 +309,10 @@ fn damage_that_a_merge_finds_is_durable_before_the_write_is_answered() {
     let mut bench = Bench::written(4096, 1);
     let recorded = bench.checkpoint();
     bench.write_raw(0, 3000, &[8]);
-    apply(&bench.store, &Op::Write(0, 512, 2), Merge::Verified);
+    apply(&bench.store, &Op::Write(0, 512, 2), WriteMode::FIRST);
 
     bench.crash(&recorded);
-    apply(&bench.store, &Op::Write(0, 512, 2), Merge::Mixed);
+    apply(&bench.store, &Op::Write(0, 512, 2), WriteMode::REPLAYED);
     assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { block: 0, .. })));
 }
 
@@ -321,7 +320,7 @@ fn damage_that_a_merge_finds_is_durable_before_the_write_is_answered() {
 fn a_block_loses_its_mark_only_when_the_disk_has_its_new_bytes() {
     let bench = Bench::written(4096, 1);
     bench.write_raw(0, 3000, &[8]);
-    apply(&bench.store, &Op::Write(0, 512, 1), Merge::Verified);
+    apply(&bench.store, &Op::Write(0, 512, 1), WriteMode::FIRST);
     bench.flush();
 
     let chunk = bench.chunk();
@@ -345,12 +344,13 @@ fn a_block_that_is_written_while_a_peer_is_asked_is_not_repaired() {
         [&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat()
     });
     let bench = Bench::new();
-    write(&bench.store, id(), 0, &old, Merge::Verified);
+    let mode = WriteMode { sums: SumKind::Crc, is_replayed: false };
+    write(&bench.store, id(), 0, &old, mode);
     bench.write_raw(0, 77, &[8]);
 
     let chunk = bench.chunk();
     chunk.watch(0);
-    write(&bench.store, id(), 0, &new, Merge::Verified);
+    write(&bench.store, id(), 0, &new, mode);
 
     assert!(!bench.repair(&chunk, 0, &old), "although it matches the checksum");
     assert_eq!(bench.read(0, 4096).expect("is sound"), new);
@@ -373,7 +373,7 @@ fn a_damaged_block_is_repaired_by_the_right_bytes_only() {
 
     // If a part of a damaged block was written, its checksum is no longer known.
     bench.write_raw(1, 77, &[8]);
-    apply(&bench.store, &Op::Write(4096, 512, 9), Merge::Verified);
+    apply(&bench.store, &Op::Write(4096, 512, 9), WriteMode::FIRST);
     assert!(!bench.repair(&bench.chunk(), 1, &[7; 4096]));
 }
 
@@ -395,7 +395,7 @@ fn volumes_are_counted_and_deleted() {
     let chunk =
         |volume, index| ChunkId { volume: VolumeId::new(volume), index: ChunkIndex::new(index) };
     for (volume, index, length) in [(1, 0, 1), (1, 1, 65_537), (2, 0, 1)] {
-        write(&bench.store, chunk(volume, index), 0, &vec![1; length], Merge::Verified);
+        write(&bench.store, chunk(volume, index), 0, &vec![1; length], WriteMode::FIRST);
     }
     let part = SLOT_BYTES;
     assert_eq!(bench.store.usage(), [(VolumeId::new(1), 3 * part), (VolumeId::new(2), part)]);
@@ -411,9 +411,9 @@ fn volumes_are_counted_and_deleted() {
 fn space_is_taken_and_given_back_in_steps_of_64_kib() {
     let bench = Bench::new();
     let parts = || bench.store.usage().first().map_or(0, |(_, bytes)| bytes / SLOT_BYTES);
-    apply(&bench.store, &Op::Write(4096, 1 << 20, 5), Merge::Verified);
+    apply(&bench.store, &Op::Write(4096, 1 << 20, 5), WriteMode::FIRST);
     assert_eq!(parts(), 17);
-    apply(&bench.store, &Op::Discard(8192, 1 << 20), Merge::Verified);
+    apply(&bench.store, &Op::Discard(8192, 1 << 20), WriteMode::FIRST);
     assert_eq!(parts(), 1);
     let read = bench.read(4096, 8192).expect("reads");
     assert!(
@@ -421,10 +421,10 @@ fn space_is_taken_and_given_back_in_steps_of_64_kib() {
     );
     // A part that is written into a block that was given up has zeros around it, whatever the slot
     // contains.
-    apply(&bench.store, &Op::Write(8192, 1, 6), Merge::Verified);
+    apply(&bench.store, &Op::Write(8192, 1, 6), WriteMode::FIRST);
     let read = bench.read(8192, 4096).expect("reads");
     assert!(read[0] == 6 && read[1..].iter().all(|byte| *byte == 0));
-    apply(&bench.store, &Op::Discard(0, 1 << 20), Merge::Verified);
+    apply(&bench.store, &Op::Discard(0, 1 << 20), WriteMode::FIRST);
     assert!(!bench.store.has(id()), "its last block is gone");
 }
 
@@ -432,11 +432,11 @@ fn space_is_taken_and_given_back_in_steps_of_64_kib() {
 fn a_slot_stays_taken_until_the_checkpoint_without_it_is_durable() {
     let mut bench = Bench::written(4096, 5);
     let recorded = bench.checkpoint();
-    apply(&bench.store, &Op::Discard(0, 4096), Merge::Verified);
+    apply(&bench.store, &Op::Discard(0, 4096), WriteMode::FIRST);
     // Had it been free, this write would have taken it.
-    apply(&bench.store, &Op::Write(0, 4096, 6), Merge::Verified);
+    apply(&bench.store, &Op::Write(0, 4096, 6), WriteMode::FIRST);
     let unsynced = bench.store.unsynced();
-    apply(&bench.store, &Op::Write(65_536, 4096, 7), Merge::Verified);
+    apply(&bench.store, &Op::Write(65_536, 4096, 7), WriteMode::FIRST);
     drop(unsynced);
     bench.crash(&recorded);
     assert_eq!(bench.read(0, 4096).expect("reads"), vec![5; 4096]);
@@ -446,7 +446,7 @@ fn a_slot_stays_taken_until_the_checkpoint_without_it_is_durable() {
 #[test]
 fn repairing_a_removed_chunk_leaves_the_next_one() {
     let bench = Bench::new();
-    let write = |byte| write(&bench.store, id(), 0, &[byte; 4096], Merge::Verified);
+    let write = |byte| write(&bench.store, id(), 0, &[byte; 4096], WriteMode::FIRST);
     write(1);
     let before = bench.chunk();
     bench.store.remove(id());
@@ -463,7 +463,7 @@ fn repairing_a_removed_chunk_leaves_the_next_one() {
 #[test]
 fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
     let mut bench = Bench::new();
-    write(&bench.store, id(), 0, &[1; 4096], Merge::Verified);
+    write(&bench.store, id(), 0, &[1; 4096], WriteMode::FIRST);
     let recorded = bench.checkpoint();
     let slot = recorded[&id().into()].slots().next().expect("has a slot").1;
     let path = bench.slabs.find(slot).expect("is there").path().to_owned();
@@ -501,7 +501,7 @@ fn a_copy_up_needs_slots_for_its_gaps_unless_it_takes_those_of_the_log() {
         payload: &vec![1; 2 * PART as usize].into(),
         placed: Some(PartsInSlots { first: 0, slots: &[Slot(0), Slot(1)], sums: &[] }),
         now: Moment { era: Era::FIRST, snapshot: Era::default(), rollback: Era::default() },
-        merge: Merge::Verified,
+        mode: WriteMode::FIRST,
     };
     let needed =
         |change: &Change<'_>| Vec::from_iter(bench.store.parts_without_slot(change).iter());

@@ -7,7 +7,7 @@ use crate::change::{Change, Entry, chunk, window, zeros};
 use crate::device::Device;
 use crate::model::Model;
 use crate::replica::{COPYSET, Replica};
-use crate::server::{COPYSETS, IS_BEFORE_CHECKSUM_LOG, Server, reboot};
+use crate::server::{COPYSETS, IS_BEFORE_CHECKSUM_LOG, Server};
 use crate::volume::Volume;
 use crate::{alone, runtime, seeded, until};
 use bytes::Bytes;
@@ -298,7 +298,6 @@ fn a_follower_keeps_what_it_has_acknowledged() {
             let (_, promised, _) = promises[under_way - 1];
             let newest = promises.get(under_way).map_or(history.last(), |(.., newest)| *newest);
             device.run(recording.cut(point, &mut rng), |dir| {
-                reboot(dir, COPYSET);
                 runtime().block_on(history.recover(dir, promised, newest, &mut rng));
             });
         }

@@ -6,7 +6,7 @@ use crate::store::chunk_store::{Change, ChunkStore};
 use crate::store::map_history::Moment;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::tests::wait;
-use crate::store::{MapId, Merge};
+use crate::store::{MapId, WriteMode};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use spline_types::limits::{CHUNK_BLOCK_BYTES as BLOCK, CHUNK_PART_BYTES as PART};
@@ -67,7 +67,7 @@ fn change(store: &ChunkStore, index: u32, era: u64, op: ChunkOp, at: u32) {
     };
     let payload = if op == ChunkOp::Write { vec![1; BLOCK as usize].into() } else { Bytes::new() };
     let change =
-        Change { command: &command, payload: &payload, placed: None, now, merge: Merge::Verified };
+        Change { command: &command, payload: &payload, placed: None, now, mode: WriteMode::FIRST };
 
     // Most changes miss nothing, and `wait` starts a thread.
     let applied =
