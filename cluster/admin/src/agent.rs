@@ -6,6 +6,7 @@ use crate::hosts::Host;
 use spline_rpc::agent as pb;
 use spline_rpc::fault::cause_of;
 use spline_rpc::metadata_leader::{Call, Failure, Leader, Repeat};
+use spline_trust::HostName;
 use std::time::Duration;
 
 /// An agent asks systemd and runs one program for the list.
@@ -34,6 +35,7 @@ pub struct HostService {
 /// A connection to one agent.
 #[derive(Clone, Debug)]
 pub struct AgentClient {
+    host: HostName,
     address: String,
 }
 
@@ -41,7 +43,7 @@ impl AgentClient {
     /// The agent of a host, if the metadata leader has heard one.
     pub fn of(host: &Host) -> Option<Self> {
         let address = host.processes.iter().find_map(|it| it.strip_prefix("agent "))?;
-        Some(Self { address: address.to_owned() })
+        Some(Self { host: host.name.parse().ok()?, address: address.to_owned() })
     }
 
     /// What its host runs.
@@ -72,7 +74,7 @@ impl AgentClient {
 
     fn with_limit(&self, limit: Duration) -> Leader {
         let agent = Leader::new(vec![self.address.clone()], limit).with_election_limit(SILENCE);
-        agent.with_silence(SILENCE).as_user(own_user())
+        agent.on_host(self.host.clone()).with_silence(SILENCE).as_user(own_user())
     }
 
     fn explain(&self, failure: Failure) -> Error {

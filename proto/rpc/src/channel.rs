@@ -6,7 +6,7 @@
 
 use crate::fault::cause_of;
 use hyper_util::rt::TokioIo;
-use spline_trust::{PeerKind, Role, Stream, Trust};
+use spline_trust::{ExpectedServer, PeerKind, Role, Stream, Trust};
 use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub async fn connect(
     role: Role,
     tune: impl FnOnce(Endpoint) -> Endpoint,
 ) -> io::Result<Channel> {
-    connect_by(ServerProof::Allowed, trust, address, role, tune).await
+    connect_by(ServerProof::Allowed, trust, address, role.into(), tune).await
 }
 
 /// A channel that ends with `stream`.
@@ -57,7 +57,7 @@ pub(crate) async fn connect_by(
     proof: ServerProof,
     trust: Trust,
     address: &str,
-    role: Role,
+    expected: ExpectedServer,
     tune: impl FnOnce(Endpoint) -> Endpoint,
 ) -> io::Result<Channel> {
     let is_path = address.starts_with('/');
@@ -71,8 +71,9 @@ pub(crate) async fn connect_by(
         return endpoint.connect().await.map_err(cause);
     }
     let address = address.to_owned();
-    let connector =
-        tower::service_fn(move |_| dial_any(proof, trust.clone(), address.clone(), role));
+    let connector = tower::service_fn(move |_| {
+        dial_any(proof, trust.clone(), address.clone(), expected.clone())
+    });
     endpoint.connect_with_connector(connector).await.map_err(cause)
 }
 
@@ -80,13 +81,14 @@ async fn dial_any(
     proof: ServerProof,
     trust: Trust,
     name: String,
-    role: Role,
+    expected: ExpectedServer,
 ) -> io::Result<TokioIo<Stream>> {
     let mut attempts = futures_util::stream::FuturesUnordered::new();
     let mut addresses = crate::resolver::resolve(&name).await?.into_iter();
     let mut failure = io::Error::other("its name has no address");
     loop {
-        attempts.extend(addresses.next().map(|address| dial(proof, &trust, address, role)));
+        attempts
+            .extend(addresses.next().map(|address| dial(proof, &trust, address, expected.clone())));
         match tokio::time::timeout(HEAD_START, tokio_stream::StreamExt::next(&mut attempts)).await {
             Ok(Some(Ok(stream))) => return Ok(TokioIo::new(stream)),
             Ok(Some(Err(error))) => failure = error,
@@ -100,11 +102,11 @@ async fn dial(
     proof: ServerProof,
     trust: &Trust,
     address: SocketAddr,
-    role: Role,
+    expected: ExpectedServer,
 ) -> io::Result<Stream> {
     let stream = match proof {
-        ServerProof::Allowed => trust.connect(address, role).await?,
-        ServerProof::Proven => trust.connect_securely(address, role).await?,
+        ServerProof::Allowed => trust.connect(address, expected).await?,
+        ServerProof::Proven => trust.connect_securely(address, expected).await?,
     };
     // Any user may take the port of a server that is down. People, also root, may call a cluster
     // that another user runs.

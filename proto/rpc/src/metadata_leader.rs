@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use prost::bytes::Bytes;
 use search::Search;
-use spline_trust::{ApiToken, Role};
+use spline_trust::{ApiToken, ExpectedServer, HostName, Role};
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -170,6 +170,7 @@ pub struct Leader {
     user: Option<String>,
     token: Option<ApiToken>,
     proof: ServerProof,
+    expected: ExpectedServer,
     book: Arc<Mutex<AddressBook>>,
     /// Connections by address, and by whether pings watch them.
     channels: Arc<Mutex<HashMap<(String, bool), Channel>>>,
@@ -186,6 +187,7 @@ impl Leader {
             user: None,
             token: None,
             proof: ServerProof::Allowed,
+            expected: Role::Mds.into(),
             book: Arc::new(Mutex::new(AddressBook::new(addresses))),
             channels: Arc::default(),
         }
@@ -215,7 +217,14 @@ impl Leader {
     #[must_use]
     pub fn with_token(&self, token: ApiToken) -> Self {
         let (book, channels) = (Arc::clone(&self.book), Arc::clone(&self.channels));
-        Self { user: None, token: Some(token), book, channels, ..*self }
+        let expected = self.expected.clone();
+        Self { user: None, token: Some(token), expected, book, channels, ..*self }
+    }
+
+    /// Calls a server on this host, which need not have the role `mds`.
+    #[must_use]
+    pub fn on_host(self, host: HostName) -> Self {
+        Self { expected: ExpectedServer::Host(host), ..self }
     }
 
     /// Gives up after this time if no server takes a call.
@@ -238,6 +247,7 @@ impl Leader {
             user: self.user.clone(),
             token: self.token.clone(),
             proof: self.proof,
+            expected: self.expected.clone(),
             silence: CONNECT_LIMIT,
             book: Arc::clone(&self.book),
             channels: Arc::default(),
@@ -337,7 +347,10 @@ impl Leader {
         let known = self.channels.lock().get(&key).cloned();
         let channel = match known {
             Some(channel) => channel,
-            None => connect(address, self.proof, has_others.then_some(self.silence)).await?,
+            None => {
+                let silence = has_others.then_some(self.silence);
+                connect(address, self.proof, self.expected.clone(), silence).await?
+            }
         };
         self.channels.lock().insert(key, channel.clone());
         if repeat == Repeat::Never && has_others {
@@ -360,6 +373,7 @@ impl Leader {
 async fn connect(
     address: &str,
     proof: ServerProof,
+    expected: ExpectedServer,
     silence: Option<Duration>,
 ) -> Result<Channel, String> {
     let limit = silence.unwrap_or(CONNECT_LIMIT);
@@ -371,10 +385,9 @@ async fn connect(
     };
     // The channel also connects again by itself, and a handshake with a process that hangs would
     // never end.
-    let made =
-        channel::connect_by(proof, spline_trust::current(), address, Role::Mds, |endpoint| {
-            tune(endpoint).connect_timeout(limit)
-        });
+    let made = channel::connect_by(proof, spline_trust::current(), address, expected, |endpoint| {
+        tune(endpoint).connect_timeout(limit)
+    });
     let made = tokio::time::timeout(limit, made).await;
     made.map_err(|_| "no connection in time")?.map_err(|error| error.to_string())
 }

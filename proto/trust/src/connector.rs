@@ -8,7 +8,9 @@ use crate::connection_rules::{Basis, PolicyView};
 use crate::refusal::explain;
 use crate::stream::{Carrier, Pipe, Socket};
 use crate::tls::{Anchor, PeerCheck};
-use crate::{Credentials, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, socket_owner};
+use crate::{
+    Credentials, ExpectedServer, Peer, PeerKind, Refusal, Role, Stream, Token, Trust, socket_owner,
+};
 use futures_util::future::BoxFuture;
 use rustls::pki_types::ServerName;
 use std::io;
@@ -29,15 +31,20 @@ enum Security {
 }
 
 impl Trust {
-    /// Connects to a server whose host must have `role`. Speaks plain text within this host,
+    /// Connects to a server, which must be the expected one. Speaks plain text within this host,
     /// without a certificate, and to a server that the policy calls not ready. If the server
     /// refuses this host's certificate, the first read says so.
     ///
     /// # Errors
     /// If there is no connection, or the handshake fails; `PermissionDenied` if a certificate is
     /// the reason.
-    pub async fn connect(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
-        self.dial(address, role, self.view().is_not_ready(address, SystemTime::now())).await
+    pub async fn connect(
+        &self,
+        address: SocketAddr,
+        expected: impl Into<ExpectedServer>,
+    ) -> io::Result<Stream> {
+        let is_not_ready = self.view().is_not_ready(address, SystemTime::now());
+        self.dial(address, expected.into(), is_not_ready).await
     }
 
     /// Like [`connect`](Self::connect), but takes every server as ready. For fetching the policy,
@@ -45,8 +52,12 @@ impl Trust {
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
-    pub async fn connect_securely(&self, address: SocketAddr, role: Role) -> io::Result<Stream> {
-        self.dial(address, role, false).await
+    pub async fn connect_securely(
+        &self,
+        address: SocketAddr,
+        expected: impl Into<ExpectedServer>,
+    ) -> io::Result<Stream> {
+        self.dial(address, expected.into(), false).await
     }
 
     /// Whether [`connect`](Self::connect) would speak plain text to this address.
@@ -76,23 +87,23 @@ impl Trust {
         role: Role,
     ) -> io::Result<Stream> {
         let own = self.credentials().ok_or_else(|| io::Error::other("this host has not joined"))?;
-        self.secure(Carrier::Pipe(Box::new(pipe)), address, role, own).await
+        self.secure(Carrier::Pipe(Box::new(pipe)), address, role.into(), own).await
     }
 
     fn dial(
         &self,
         address: SocketAddr,
-        role: Role,
+        expected: ExpectedServer,
         is_not_ready: bool,
     ) -> BoxFuture<'_, io::Result<Stream>> {
         // An `async fn` is compiled in each crate that awaits it.
-        Box::pin(self.open_stream(address, role, is_not_ready))
+        Box::pin(self.open_stream(address, expected, is_not_ready))
     }
 
     async fn open_stream(
         &self,
         address: SocketAddr,
-        role: Role,
+        expected: ExpectedServer,
         is_not_ready: bool,
     ) -> io::Result<Stream> {
         let tcp = open(address).await?;
@@ -101,7 +112,7 @@ impl Trust {
 
         let security = self.security(&self.view(), is_local, is_not_ready);
         if let Security::Tls(own) = security {
-            return self.secure(Carrier::Tcp(tcp), address, role, own).await;
+            return self.secure(Carrier::Tcp(tcp), address, expected, own).await;
         }
 
         let stream = Stream::plain(tcp, here, Peer { address, kind: plain_kind(there, is_local) });
@@ -126,11 +137,11 @@ impl Trust {
         &self,
         carrier: Carrier,
         address: SocketAddr,
-        role: Role,
+        expected: ExpectedServer,
         own: Arc<Credentials>,
     ) -> io::Result<Stream> {
-        let check = PeerCheck::new(Anchor::View(self.view()), Some(role));
-        let made = handshake(carrier, address, role, &check, Some(&own)).await;
+        let check = PeerCheck::new(Anchor::View(self.view()), Some(expected.clone()));
+        let made = handshake(carrier, address, &expected, &check, Some(&own)).await;
         if let Some(refusal) = check.refusal.get() {
             self.refuse_shown(*refusal, address, check.shown.get());
         }
@@ -147,9 +158,10 @@ impl Trust {
 /// If there is no connection; `PermissionDenied` if the server is not a metadata server of that
 /// cluster.
 pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<Stream> {
-    let check = PeerCheck::new(Anchor::Pinned(vec![token.authority]), Some(Role::Mds));
+    let expected = ExpectedServer::Role(Role::Mds);
+    let check = PeerCheck::new(Anchor::Pinned(vec![token.authority]), Some(expected.clone()));
     let made =
-        handshake(Carrier::Tcp(open(address).await?), address, Role::Mds, &check, None).await;
+        handshake(Carrier::Tcp(open(address).await?), address, &expected, &check, None).await;
     if check.refusal.get() == Some(&Refusal::Foreign) {
         let text = format!(
             "server at {address} is of another cluster or authority than the token, which was not \
@@ -175,7 +187,7 @@ async fn open(address: SocketAddr) -> io::Result<TcpStream> {
 async fn handshake(
     carrier: Carrier,
     address: SocketAddr,
-    role: Role,
+    expected: &ExpectedServer,
     check: &Arc<PeerCheck>,
     own: Option<&Credentials>,
 ) -> io::Result<(Stream, VerifiedHost)> {
@@ -184,7 +196,7 @@ async fn handshake(
         Carrier::Pipe(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
     };
     let config = check.client(own.map(|own| own.shown.clone())).map_err(io::Error::other)?;
-    let name = ServerName::try_from(role.dns_name()).map_err(io::Error::other)?;
+    let name = ServerName::try_from(expected.dns_name()).map_err(io::Error::other)?;
     // Boxed, because its kilobytes would be part of the future of every request that may have to
     // connect.
     let made =
@@ -192,14 +204,16 @@ async fn handshake(
     let tls = made.map_err(explain).map_err(|error| match check.refusal.get() {
         Some(refusal) => io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("server at {address} is not accepted as {role}: {refusal}"),
+            format!("server at {address} is not accepted as {expected}: {refusal}"),
         ),
         None => io::Error::new(error.kind(), format!("no TLS with {address}: {error}")),
     })?;
     let server = check.shown.get().cloned().ok_or_else(|| io::Error::other(Refusal::Handshake))?;
     let mut host = server.host.clone();
-    // The role may come from the policy, not from the certificate.
-    host.roles.insert(role);
+    if let ExpectedServer::Role(role) = expected {
+        // The role may come from the policy, not from the certificate.
+        host.roles.insert(*role);
+    }
     let peer = Peer { address, kind: PeerKind::Certified(host) };
     Ok((Stream::tls(tls.into(), here, peer), server))
 }

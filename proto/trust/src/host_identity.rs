@@ -131,6 +131,10 @@ serde_as_text!(Role);
 pub struct HostName(String);
 
 impl HostName {
+    pub(crate) fn dns_name(&self) -> String {
+        format!("{self}{HOST_SUFFIX}")
+    }
+
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -246,7 +250,7 @@ impl Host {
 
     /// The names in its certificate: `7.host2.host.spline`, `gateway.spline`, ….
     pub(crate) fn dns_names(&self) -> Vec<String> {
-        let own = format!("{}.{}{HOST_SUFFIX}", self.generation, self.name);
+        let own = format!("{}.{}", self.generation, self.name.dns_name());
         std::iter::once(own).chain(self.roles.iter().map(|role| role.dns_name())).collect()
     }
 

@@ -39,8 +39,8 @@ pub enum Refusal {
     /// The host lacks the role.
     #[error("host lacks the role for this: check the address, and the roles in `spline host ls`")]
     WrongRole,
-    /// The host uses the id of another host's server.
-    #[error("server's id belongs to another host: see `spline host ls`")]
+    /// The host uses the id of another host's server, or answers at another host's address.
+    #[error("server's id or address belongs to another host: see `spline host ls`")]
     WrongHost,
     /// A process of this host that is gone, or whose user may not connect.
     #[error("caller on this host has gone, or is neither root nor the server's user")]

@@ -6,7 +6,7 @@
 
 use crate::certificate::{VerifiedHost, verify};
 use crate::connection_rules::PolicyView;
-use crate::{Certificate, Credentials, Fingerprint, Refusal, Role};
+use crate::{Certificate, Credentials, ExpectedServer, Fingerprint, Refusal};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -57,7 +57,7 @@ pub(crate) enum Anchor {
 #[derive(Debug)]
 pub(crate) struct PeerCheck {
     anchor: Anchor,
-    role: Option<Role>,
+    expected: Option<ExpectedServer>,
     /// Whose certificate was shown. It is proved only when the handshake has succeeded, or failed
     /// with `Revoked`.
     pub(crate) shown: OnceLock<VerifiedHost>,
@@ -65,8 +65,8 @@ pub(crate) struct PeerCheck {
 }
 
 impl PeerCheck {
-    pub(crate) fn new(anchor: Anchor, role: Option<Role>) -> Arc<Self> {
-        Arc::new(Self { anchor, role, shown: OnceLock::new(), refusal: OnceLock::new() })
+    pub(crate) fn new(anchor: Anchor, expected: Option<ExpectedServer>) -> Arc<Self> {
+        Arc::new(Self { anchor, expected, shown: OnceLock::new(), refusal: OnceLock::new() })
     }
 
     pub(crate) fn client(
@@ -110,8 +110,8 @@ impl PeerCheck {
         let host = &self.shown.get_or_init(|| verified).host;
         let policy =
             if let Anchor::View(view) = &self.anchor { view.policy_of_keys() } else { None };
-        if self.role.is_some_and(|role| !host.may_act_as(role, policy)) {
-            return Err(self.refuse(Refusal::WrongRole));
+        if let Some(expected) = &self.expected {
+            expected.ensure_is(host, policy).map_err(|refusal| self.refuse(refusal))?;
         }
         Ok(())
     }

@@ -69,6 +69,23 @@ async fn a_server_of_another_role_is_refused_and_counted() {
 }
 
 #[tokio::test]
+async fn a_server_that_is_expected_by_its_host_needs_that_name_and_no_role() {
+    let (_, mut gateway, caller) = cluster().await;
+    let named = |name: &str| crate::ExpectedServer::Host(name.parse().unwrap());
+
+    let calling = async {
+        let mut stream = caller.trust.connect(gateway.address, named("client")).await.unwrap();
+        send(&mut stream, 7).await;
+        stream
+    };
+    let (made, _) = tokio::join!(calling, soon(gateway.acceptor.accept()));
+    assert_eq!(made.peer().host(), Some(&host("client", 1, Role::Gateway)));
+
+    let calling = caller.trust.connect(gateway.address, named("other"));
+    says(gateway.refusing(calling).await, "not accepted as host other");
+}
+
+#[tokio::test]
 async fn another_cluster_is_refused_by_either_side() {
     let ((ours, _, mut server), (theirs, client, _)) = (cluster().await, cluster().await);
     let words = "not accepted as mds: certificate is of another cluster";

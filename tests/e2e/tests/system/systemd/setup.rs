@@ -212,7 +212,7 @@ mod soak {
 
     #[test]
     fn one_command_upgrades_all_hosts_and_stops_at_a_broken_package() -> anyhow::Result<()> {
-        let hosts = Hosts::boot(3)?;
+        let hosts = Hosts::boot(4)?;
         follow_readme(&hosts, Interruptions::None, || Ok(()))?;
         rolling_upgrade::under_load(&hosts)?;
         hosts.finish();

@@ -1,10 +1,11 @@
-//! `spline upgrade` on three hosts, under a client and mounts that verify their data.
+//! `spline upgrade` on four hosts, under a client and mounts that verify their data. The fourth
+//! host has the default roles, so no metadata server, and it has no disks.
 
 use super::super::host::{self, LIMIT};
 use super::super::load::Load;
 use super::console::Console;
 use super::file_disk::FileDisk;
-use super::hosts::{Host, Hosts};
+use super::hosts::{self, Host, Hosts};
 use anyhow::ensure;
 use spline_harness::{ensure_contains, wait_until};
 use std::time::Instant;
@@ -12,6 +13,9 @@ use std::time::Instant;
 /// Gives each program a new file, as a package does.
 pub(super) const INSTALL: &str =
     "for it in /usr/bin/spline*; do ln $it /usr/bin/.new && rm $it && mv /usr/bin/.new $it; done";
+/// Gives a library of all programs a new file.
+const REPLACE_LIBRARY: &str =
+    "it=$(realpath /usr/lib/*/libgcc_s.so.1) && cp $it $it.new && mv $it.new $it";
 /// The processes that run a replaced program. Running exports keep theirs.
 const OUTDATED: &str = "find /proc/[0-9]*/exe -maxdepth 0 -lname '*/spline* (deleted)' \
                         ! -lname '*nebd*' -printf '%l\\n' 2>/dev/null | sort || true";
@@ -22,9 +26,13 @@ const CRASHING: &str = "#!/bin/sh\ncase \"$*\" in *--version* | *--print-config*
 
 pub(super) fn under_load(hosts: &Hosts) -> anyhow::Result<()> {
     let first = &hosts.all[0];
+    let invitations = first.sh("spline host add host4 --start")?;
+    hosts.all[3].sh(hosts::invitation(&invitations, "host4")?)?;
+    ensure!(first.sh("spline mds status")?.matches("follower").count() == 2);
+
     let mut loads = vec![super::load_on(first)?.0];
     first.sh("spline fs create shared 2G")?;
-    for (host, name) in hosts.all.iter().zip(["mount1", "mount2", "mount3"]) {
+    for (host, name) in hosts.all.iter().zip(["mount1", "mount2", "mount3", "mount4"]) {
         loads.push(load_in_mount(host, name)?);
     }
     let console = Console::open(first)?;
@@ -49,6 +57,10 @@ pub(super) fn under_load(hosts: &Hosts) -> anyhow::Result<()> {
         ensure!(host.sh(OUTDATED)?.is_empty(), "{}", host.sh(OUTDATED)?);
     }
     ensure!(first.json("upgrade")?["steps"] == serde_json::json!([]));
+
+    hosts.all[3].sh(REPLACE_LIBRARY)?;
+    ensure_contains(&first.sh("spline upgrade 2>&1")?, "restart gateway on host4")?;
+    ensure!(first.json("upgrade")?["steps"] == serde_json::json!([]));
     console.shows(first, "overview", &["Guests can write", "3 of 3", "Space used"], "upgraded")?;
     loads.into_iter().try_for_each(Load::finish)
 }
@@ -62,7 +74,7 @@ pub(super) fn load_in_mount(host: &Host, name: &'static str) -> anyhow::Result<L
 }
 
 fn meet_broken_packages(hosts: &Hosts, console: &Console) -> anyhow::Result<()> {
-    let [first, second, third] = &hosts.all[..] else { anyhow::bail!("three hosts") };
+    let [first, second, third, _] = &hosts.all[..] else { anyhow::bail!("four hosts") };
     let fails = || first.machine.fails("spline", &["upgrade"]).inspect(|said| println!("{said}"));
     let outdated = first.sh(OUTDATED)?;
     second.sh(&format!("ln /usr/bin/{CHUNKSERVER} /usr/bin/.good"))?;
