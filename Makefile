@@ -70,14 +70,14 @@ SIM ?= --seconds $(SIM_SECONDS)
 # For make sim-pgo: it must be of the LLVM that rustc uses.
 LLVM_PROFDATA ?= llvm-profdata-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 # For make upgrade: the last released commit, the newest level that it knows, and the directory of its binaries.
-RELEASED ?= b454e55b
-RELEASED_LEVEL ?= 6
+RELEASED ?= 0061a936
+RELEASED_LEVEL ?= 7
 RELEASED_DIR ?= $(TARGET)/released/$(RELEASED)
 RELEASED_FILES = $(if $(filter-out 0 1 2 3 4 5,$(RELEASED_LEVEL)),spline-fileserver spline-mount)
 RELEASED_SERVERS = spline-mds spline-chunkserver spline-gateway spline-nebd $(if $(filter-out 0,$(RELEASED_LEVEL)),spline-worker) \
 	$(RELEASED_FILES)
 # For the nightly part older: the releases before it, each as COMMIT:LEVEL.
-OLDER ?= f350413f:5 d05b7a7:3 8c08398:0
+OLDER ?= b454e55b:6 f350413f:5 d05b7a7:3 8c08398:0
 # For make fuzz: cases of each property test, and the duration of each fuzz target.
 CASES ?= 20000
 FUZZ_SECONDS ?= 600
@@ -370,6 +370,7 @@ install: paths
 	install -m 644 systemd/sysusers.conf "$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf"
 	install -m 644 systemd/tmpfiles.conf "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf"
 	install -D -m 644 systemd/60-spline.rules "$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules"
+	install -D -m 644 packaging/needrestart.conf "$(DESTDIR)/etc/needrestart/conf.d/spline.conf"
 	install -D -m 644 -t "$(DESTDIR)$(PREFIX)/share/spline/monitoring" integrations/monitoring/*
 	install -D -m 755 -t "$(DESTDIR)$(PREFIX)/share/spline/libvirt" integrations/libvirt/hook
 	for page in $(patsubst docs/%,%,$(wildcard docs/*.md docs/*/*.md)); do \
@@ -396,6 +397,7 @@ uninstall: paths
 	rm -f $(foreach name,$(BINARIES),"$(DESTDIR)$(PREFIX)/bin/$(name)" "$(DESTDIR)$(DEBUG_DIR)/$(name).debug") \
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
+		"$(DESTDIR)/etc/needrestart/conf.d/spline.conf" \
 		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline" "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline"
 	share="$(DESTDIR)$(PREFIX)/share"; rm -f "$$share"/man/man1/spline.1 "$$share"/man/man1/spline-*.1 "$$share"/man/man8/spline-*.8; \
 	for name in $(BINARIES); do \

@@ -82,12 +82,13 @@ impl fmt::Display for Service {
     }
 }
 
-/// What an upgrade has to do with a service. Of several processes, the last state counts.
+/// What an upgrade has to do with a service. A service with several processes has
+/// the worst of their states.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
     /// It runs the installed program.
     Current,
-    /// It runs a program that has been replaced.
+    /// It runs a program or a shared library that has been replaced.
     Outdated,
     /// It should run, and does not.
     Failed,
@@ -218,7 +219,43 @@ impl Installation {
 /// What the kernel appends to the path of a process's program once the file is replaced.
 const REPLACED: &str = " (deleted)";
 
+/// Whether a process runs a program or a shared library that has been replaced.
+fn runs_replaced_code(pid: u32) -> bool {
+    program_of(pid).is_some_and(|path| path.ends_with(REPLACED)) || has_replaced_library(pid)
+}
+
+fn has_replaced_library(pid: u32) -> bool {
+    let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+    String::from_utf8_lossy(&maps).lines().any(is_replaced_library)
+}
+
+/// Whether a line of `/proc/PID/maps` is the code of a shared library that has been replaced.
+fn is_replaced_library(mapping: &str) -> bool {
+    let is_code = mapping.split(' ').nth(1).is_some_and(|access| access.contains('x'));
+    let file = mapping.rsplit('/').next().unwrap_or_default();
+    is_code && file.contains(".so") && file.ends_with(REPLACED)
+}
+
 /// The link to the program of a process, as the kernel words it.
 fn program_of(pid: u32) -> Option<String> {
     Some(std::fs::read_link(format!("/proc/{pid}/exe")).ok()?.to_string_lossy().into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_code_of_a_replaced_library_makes_a_process_outdated() {
+        for (access, path, expected) in [
+            ("r-xp", "/usr/lib/x86_64-linux-gnu/libc.so.6 (deleted)", true),
+            ("r-xp", "/usr/lib/x86_64-linux-gnu/libc.so.6", false),
+            ("rw-s", "/memfd:spline.socket (deleted)", false),
+            ("r-xp", "[vdso]", false),
+        ] {
+            let mapping = format!("7f00000000-7f00001000 {access} 00026000 fe:00 1234     {path}");
+            assert_eq!(is_replaced_library(&mapping), expected, "{mapping}");
+        }
+        assert!(!runs_replaced_code(std::process::id()));
+    }
 }

@@ -4,7 +4,7 @@
 //! ends, and the mount lives as long as one of them does. So the holder is killed only while a new
 //! client answers.
 
-use super::{REPLACED, State, program_of};
+use super::{REPLACED, State, has_replaced_library, program_of};
 use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;
@@ -103,7 +103,7 @@ fn processes(program: &str) -> Vec<Process> {
 
 fn process(pid: u32, program: &str) -> Option<Process> {
     let is_outdated = match program_of(pid)?.strip_prefix(program)? {
-        "" => false,
+        "" => has_replaced_library(pid),
         REPLACED => true,
         _ => return None,
     };

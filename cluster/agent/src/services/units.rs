@@ -1,6 +1,6 @@
 //! Spline's units on this host, as systemd sees them.
 
-use super::{REPLACED, Service, State, program_of};
+use super::{Service, State, runs_replaced_code};
 use crate::program::{self, LOOK_LIMIT};
 use crate::service_configs::{self, CONFIG_DIR};
 use anyhow::ensure;
@@ -52,7 +52,7 @@ pub(crate) async fn all() -> anyhow::Result<Vec<Unit>> {
     let records = Vec::from_iter(shown.split("\n\n"));
     ensure!(records.len() == units.len(), "systemctl has not shown all units");
     for (unit, record) in units.iter_mut().zip(records) {
-        unit.state = state_of(record, program_of);
+        unit.state = state_of(record, runs_replaced_code);
         unit.is_enabled = record.lines().any(|line| line == "UnitFileState=enabled");
     }
     Ok(units)
@@ -67,12 +67,11 @@ async fn show(names: &[&str]) -> anyhow::Result<String> {
     program::run(&[&["systemctl", "show", PROPERTIES, "--"], names].concat(), LOOK_LIMIT).await
 }
 
-fn state_of(record: &str, program_of: fn(u32) -> Option<String>) -> Option<State> {
+fn state_of(record: &str, runs_replaced_code: fn(u32) -> bool) -> Option<State> {
     let value = |key: &str| {
         let found = record.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         found.unwrap_or_default()
     };
-    let program = value("MainPID").parse().ok().and_then(program_of);
     let is_repeated = value("SubState").starts_with("auto-restart") || value("NRestarts") != "0";
 
     match value("ActiveState") {
@@ -80,7 +79,7 @@ fn state_of(record: &str, program_of: fn(u32) -> Option<String>) -> Option<State
         "failed" => Some(State::Failed),
         "activating" if is_repeated => Some(State::Failed),
         "active" | "reloading" | "activating" => {
-            let is_replaced = program.is_some_and(|path| path.ends_with(REPLACED));
+            let is_replaced = value("MainPID").parse().is_ok_and(runs_replaced_code);
             Some(if is_replaced { State::Outdated } else { State::Current })
         }
         _ => None,
@@ -93,11 +92,7 @@ mod tests {
 
     #[test]
     fn a_unit_is_judged_by_its_state_and_by_its_program() {
-        let program = |pid| match pid {
-            1 => Some("/usr/bin/spline-mds".to_owned()),
-            2 => Some("/usr/bin/spline-mds (deleted)".to_owned()),
-            _ => None,
-        };
+        let runs_replaced_code = |pid| pid == 2;
         for (active, sub, pid, restarts, status, expected) in [
             ("active", "running", 1, 3, 0, Some(State::Current)),
             ("active", "running", 2, 0, 0, Some(State::Outdated)),
@@ -112,7 +107,7 @@ mod tests {
                 "MainPID={pid}\nNRestarts={restarts}\nExecMainStatus={status}\n\
                  ActiveState={active}\nSubState={sub}"
             );
-            assert_eq!(state_of(&record, program), expected, "{record}");
+            assert_eq!(state_of(&record, runs_replaced_code), expected, "{record}");
         }
     }
 }

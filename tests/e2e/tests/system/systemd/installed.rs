@@ -4,9 +4,10 @@
 use super::host::{self, GATEWAY, NEBD};
 use anyhow::{Context, ensure};
 use spline_harness::binaries::INSTALLED;
-use spline_harness::ensure_contains;
+use spline_harness::{ensure_contains, tool};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Highest accepted score of `systemd-analyze security` for each service. The tool calls this "OK".
 const EXPOSURE_MAX: f64 = 3.0;
@@ -57,6 +58,31 @@ fn installing_again_keeps_the_configuration_and_uninstalling_leaves_nothing_else
     host::make("uninstall", root.path())?;
     let left = files(root.path())?;
     ensure!(left.iter().all(|path| path.starts_with("etc/spline")) && !left.is_empty(), "{left:?}");
+    Ok(())
+}
+
+/// Loads a config of needrestart, and prints those of the further arguments that it would restart.
+const RESTARTED_BY_NEEDRESTART: &str = r#"
+    our %nrconf;
+    do(shift);
+    my %rules = %{$nrconf{override_rc}};
+    for my $unit (@ARGV) {
+        print "$unit\n" unless grep { $unit =~ /$_/ && !$rules{$_} } keys %rules;
+    }"#;
+
+#[test]
+fn needrestart_may_restart_none_of_the_services() -> anyhow::Result<()> {
+    let root = tempfile::tempdir()?;
+    host::make("install", root.path())?;
+    let mut services = units()?;
+    services.retain(|unit| unit.ends_with(".service"));
+    ensure!(services.iter().any(|unit| unit == GATEWAY), "{services:?}");
+
+    let mut perl = Command::new("perl");
+    perl.args(["-e", RESTARTED_BY_NEEDRESTART]);
+    perl.arg(root.path().join("etc/needrestart/conf.d/spline.conf"));
+    let restarted = tool::run(perl.args(services).arg("cron.service"))?;
+    ensure!(restarted.trim() == "cron.service", "{restarted}");
     Ok(())
 }
 
