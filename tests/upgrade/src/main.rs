@@ -25,7 +25,7 @@ use std::path::Path;
 
 const USAGE: &str = "usage: spline-upgrade DIR LEVEL, see make upgrade";
 /// The newest level that this build knows.
-const NEWEST_LEVEL: u64 = 7;
+const NEWEST_LEVEL: u64 = 8;
 /// Builds that know this level give a new cluster their newest level. Older builds give it level 0.
 const FOUNDS_AT_NEWEST: u64 = 4;
 /// From this level on, a schedule may have months.

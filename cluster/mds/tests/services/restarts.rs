@@ -105,7 +105,7 @@ async fn a_level_that_chunkservers_have_heard_of_is_kept_and_older_builds_are_re
 
     unmet(lab.cluster.heartbeat(heartbeat(0, 0)).await, "too old for the cluster");
     // This build is older than the cluster.
-    unmet(lab.cluster.heartbeat(heartbeat(9, 9)).await, "level=9 known=0-7");
+    unmet(lab.cluster.heartbeat(heartbeat(9, 9)).await, "level=9 known=0-8");
 
     lab.create("a", GIB).await.expect("created");
     assert_eq!(lab.open("a", "old", false).await, Err(Code::Unavailable), "its guests wait");

@@ -224,7 +224,7 @@ async fn who_is_not_meant_refuses_and_both_sides_hear_why() {
 
     for (store, level, why) in [
         ("old", Level::NAMED, "store=new meant=old"),
-        ("new", Level::new(8), "the caller's build is too old"),
+        ("new", Level::new(Level::newest().get() + 1), "the caller's build is too old"),
     ] {
         match meet(store, level).await {
             (Err(WireError::Refused { reason: told }), Err(WireError::NotForUs { reason })) => {

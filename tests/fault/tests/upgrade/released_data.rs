@@ -25,6 +25,10 @@
 //! two file systems. All data of `cold` lies in the store `tier`, which the cluster expects at
 //! [`TIER`]. A line `fs:NAME` has length and SHA-256 of what `system::LISTING` prints in a mount.
 //!
+//! 0061a936, release 0.3.0, has level 7 and the same layout. It adds a group schedule, and the
+//! backup `fourth` of `cold` with its cold data. `0061a936-coded` is an open cluster of six
+//! chunkservers, with a coded volume, its snapshot, a clone and later writes.
+//!
 //! Later builds connect to the addresses in an archive at first, so new archives should use
 //! loopback addresses that nothing else uses.
 
@@ -49,7 +53,7 @@ const WRITTEN_BEFORE: u64 = 1500;
 /// end.
 const OFFSET: u64 = 16 << 20;
 
-/// Where the metadata of b454e55b has the store of its tier. No command changes that.
+/// Where the metadata of b454e55b and 0061a936 has the store of its tier.
 const TIER: &str = "/tmp/spline-released-tier";
 
 /// Copies the whole content of an export to a file.
@@ -208,21 +212,24 @@ fn start_with_store(release: &str) -> anyhow::Result<(Cluster, Process)> {
     Ok((cluster, worker))
 }
 
+/// Restores a backup of the store `moved` as a volume of the backup's name.
+fn restore_lazily(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let backups = cluster.spline(&["backup", "ls", "--store", "moved"])?;
+    let listed = backups.as_array().context("a list")?.iter().find(|it| it["name"] == name);
+    let id =
+        listed.and_then(|it| it["id"].as_str()).with_context(|| format!("{name}: {backups}"))?;
+    cluster.spline(&["backup", "restore", id, name, "--lazy", "--store", "moved"]).map(drop)
+}
+
 /// Compares each volume, snapshot and backup of the release's list.
 fn all_reads_as_listed(cluster: &Cluster, release: &str) -> anyhow::Result<()> {
-    let backups = cluster.spline(&["backup", "ls", "--store", "moved"])?;
     let expected = std::fs::read_to_string(released(&format!("{release}.expected")))?;
     for line in expected.lines().filter(|line| !line.starts_with("fs:")) {
         let [mut name, bytes, sha256] = line.split(' ').collect::<Vec<_>>()[..] else {
             anyhow::bail!("not name, bytes, digest: {line:?}");
         };
         if let Some(backup) = name.strip_prefix("backup:") {
-            let listed =
-                backups.as_array().context("a list")?.iter().find(|it| it["name"] == backup);
-            let id = listed
-                .and_then(|it| it["id"].as_str())
-                .with_context(|| format!("{name}: {backups}"))?;
-            cluster.spline(&["backup", "restore", id, backup, "--lazy", "--store", "moved"])?;
+            restore_lazily(cluster, backup)?;
             name = backup;
         }
         reads_as(cluster, name, bytes, sha256)?;
@@ -239,18 +246,52 @@ fn ensure_fields(cluster: &Cluster, fields: &[(&str, &str, Value)]) -> anyhow::R
     Ok(())
 }
 
-/// The module `system` compares the files, which takes mounts.
+#[test]
+fn coded_volumes_of_0061a936_are_complete() -> anyhow::Result<()> {
+    let data = Some(released("0061a936-coded.tar.gz"));
+    let cluster = Cluster::start_as(&Shape { data, chunkservers: Some(6), ..Shape::default() })?;
+    let expected = std::fs::read_to_string(released("0061a936-coded.expected"))?;
+    let read_all = |cluster: &Cluster| {
+        expected.lines().try_for_each(|line| {
+            let [name, bytes, sha256] = line.split(' ').collect::<Vec<_>>()[..] else {
+                anyhow::bail!("not name, bytes, digest: {line:?}");
+            };
+            reads_as(cluster, name, bytes, sha256)
+        })
+    };
+
+    read_all(&cluster)?;
+    wait_until("the report of coded data", cluster::START_LIMIT, || {
+        let coded = cluster.spline(&["volume", "info", "coded"])?["coded_bytes"].as_u64();
+        Ok(coded.filter(|bytes| *bytes > 0))
+    })?;
+
+    let cluster = cluster.upgraded()?;
+    cluster.spline(&["cluster", "scrub"])?;
+    read_all(&cluster)
+}
+
+#[test]
+fn volumes_tenants_and_backups_of_0061a936_are_complete() -> anyhow::Result<()> {
+    volumes_tenants_and_backups_are_complete("0061a936", 7)
+}
+
 #[test]
 fn volumes_tenants_and_backups_of_b454e55b_are_complete() -> anyhow::Result<()> {
+    volumes_tenants_and_backups_are_complete("b454e55b", 6)
+}
+
+/// The module `system` compares the files, which takes mounts.
+fn volumes_tenants_and_backups_are_complete(release: &str, level: u32) -> anyhow::Result<()> {
     ensure!(
         Path::new(TIER).symlink_metadata().is_err(),
         "this test's servers would use another cluster's store, move it away: path={TIER}"
     );
-    let (cluster, _worker) = start_with_store("b454e55b")?;
-    all_reads_as_listed(&cluster, "b454e55b")?;
+    let (cluster, _worker) = start_with_store(release)?;
+    all_reads_as_listed(&cluster, release)?;
 
     let fields = [
-        ("cluster status", "/level", json!(6)),
+        ("cluster status", "/level", json!(level)),
         ("tenant ls", "/tenants/0/name", json!("acme")),
         ("tenant ls", "/tenants/0/max_bytes", json!(1 << 30)),
         ("tenant ls", "/tenants/0/volumes", json!(1)),
@@ -414,21 +455,45 @@ mod system {
         Ok(server)
     }
 
+    /// Compares the files of a mount with the line `fs:NAME` of the release's list.
+    fn lists_as(cluster: &Cluster, mount: &Mount, release: &str, name: &str) -> anyhow::Result<()> {
+        let expected = std::fs::read_to_string(released(&format!("{release}.expected")))?;
+        let bash = Tool::new("bash").args(["-euo", "pipefail", "-c", LISTING]);
+        let listing = bash.within(mount.path()).run()?;
+        let file = cluster.dir().join("listing");
+        std::fs::write(&file, &listing)?;
+        let found = format!("fs:{name} {} {}", listing.len(), digest(&file)?);
+        ensure!(expected.lines().any(|line| line == found), "not listed: {found}\n{listing}");
+        Ok(())
+    }
+
+    #[test]
+    fn a_backup_of_0061a936_has_the_cold_data_of_its_file_system() -> anyhow::Result<()> {
+        let (cluster, _worker) = start_with_store("0061a936")?;
+        let _server = cluster.start_file_server()?;
+        restore_lazily(&cluster, "fourth")?;
+        let mount = Mount::new(&cluster, "fourth", "a", &[])?;
+        lists_as(&cluster, &mount, "0061a936", "backup:fourth")?;
+        mount.unmount()
+    }
+
+    #[test]
+    fn file_systems_of_0061a936_are_complete() -> anyhow::Result<()> {
+        file_systems_are_complete("0061a936")
+    }
+
     #[test]
     fn file_systems_of_b454e55b_are_complete() -> anyhow::Result<()> {
-        let cluster = start("b454e55b")?;
+        file_systems_are_complete("b454e55b")
+    }
+
+    fn file_systems_are_complete(release: &str) -> anyhow::Result<()> {
+        let cluster = start(release)?;
         let _server = start_file_server(&cluster)?;
-        let expected = std::fs::read_to_string(released("b454e55b.expected"))?;
 
         for name in ["shared", "shared@one", "cold"] {
             let mount = Mount::new(&cluster, name, "a", &[])?;
-            let bash = Tool::new("bash").args(["-euo", "pipefail", "-c", LISTING]);
-            let listing = bash.within(mount.path()).run()?;
-            let file = cluster.dir().join("listing");
-            std::fs::write(&file, &listing)?;
-            let found = format!("fs:{name} {} {}", listing.len(), digest(&file)?);
-            ensure!(expected.lines().any(|line| line == found), "not listed: {found}\n{listing}");
-
+            lists_as(&cluster, &mount, release, name)?;
             if !name.contains('@') {
                 std::fs::write(mount.path().join("added"), "by this build")?;
             }

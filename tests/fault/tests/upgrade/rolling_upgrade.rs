@@ -14,7 +14,7 @@ use std::path::Path;
 
 const UPGRADE: [&str; 2] = ["cluster", "upgrade"];
 const MIXED_METADATA: &str = "metadata servers do not know the next level";
-const UNKNOWN_LEVEL: &str = "level=8 known=0-7";
+const UNKNOWN_LEVEL: &str = "level=9 known=0-8";
 
 /// Stops a process with SIGTERM and starts it as another build.
 fn restart(process: &mut Process, is_next: bool) -> anyhow::Result<()> {
@@ -104,8 +104,8 @@ fn ensure_next_checkpoint(cluster: &mut Cluster, clients: &Clients) -> anyhow::R
 
 fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     let clients = Clients::start(cluster, 1)?;
-    raise_level(cluster, 0, 7)?;
-    raise_level(cluster, 7, 7).context("this build knows no further level")?;
+    raise_level(cluster, 0, 8)?;
+    raise_level(cluster, 8, 8).context("this build knows no further level")?;
 
     // The older build can still read everything that the next one has written.
     for is_next in [true, false] {
@@ -126,9 +126,9 @@ fn rolls_on_and_back(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.wait_for_metadata_group()?;
     ensure_refused(cluster, &UPGRADE, MIXED_METADATA)?;
     restart(cluster.metadata_server(follower), true)?;
-    raise_level(cluster, 7, 8)?;
+    raise_level(cluster, 8, 9)?;
     eventually("a chunkserver to store the level", || {
-        Ok(cluster.metric(0, "spline_chunkserver_cluster_level")? > 7.0)
+        Ok(cluster.metric(0, "spline_chunkserver_cluster_level")? > 8.0)
     })?;
     clients.go_on()?;
     cluster.wait_for_metadata_group()?;
