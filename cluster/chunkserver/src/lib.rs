@@ -46,8 +46,7 @@ use replica::server_state::ServerState;
 use service::Service;
 use service::rejected_peers::RejectedPeers;
 use spline_disk::{DiskQueue, Engine, IoThread, Probe};
-use spline_raft::wal::WalError;
-use spline_raft::{LogSpaceNeeds, RaftConfig, RaftError, RaftHost, WalConfig};
+use spline_raft::{LogSpaceNeeds, RaftConfig, RaftHost, WalConfig};
 use spline_rpc::policy_follower;
 use spline_trust::RateLimit;
 use spline_types::{ChunkserverId, ClusterLevel, Level};
@@ -335,7 +334,7 @@ async fn open_log(
     let id = register(config, data, level, address, mds).await?;
     match RaftHost::open(raft_config(config, queue, id, data, level)?, registry).await {
         Ok(host) => return Ok((id, host)),
-        Err(error) if is_corrupt(&error) => {
+        Err(error) if error.is_corrupt_log() => {
             let to = data.quarantine()?;
             let to = to.display();
             tracing::error!(
@@ -352,12 +351,6 @@ async fn open_log(
         .await
         .context("could not open a new log")?;
     Ok((id, host))
-}
-
-fn is_corrupt(error: &RaftError) -> bool {
-    let RaftError::Io(error) = error else { return false };
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<WalError>());
-    matches!(inner, Some(WalError::Corrupt { .. }))
 }
 
 /// Returns the directory's id. For a new directory, asks the metadata server until it gives one or

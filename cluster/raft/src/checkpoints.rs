@@ -57,7 +57,7 @@ fn due(wal: &Wal, checkpoint_log_bytes: u64, member: &Member, pinned: Option<u64
     let purgeable = purgeable(member, checkpoint_log_bytes);
     let pinned = pinned.filter(|index| *index <= purgeable || wal.is_overgrown());
     let at_rest = || member.log.large_at_rest().filter(|index| *index <= purgeable);
-    let Some(pinned) = pinned.or_else(at_rest) else {
+    let Some(pinned) = member.log.unreadable().or(pinned).or_else(at_rest) else {
         let is_long = member.log.bytes_since_checkpoint() >= checkpoint_log_bytes;
         // After a start the log may be long before any of it is applied.
         let is_due = is_long && member.has_unsaved();

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use crate::apply_prefetch::Prefetch;
 use crate::audit::{self, Cause};
 use crate::direct_rules::{Reservation, Synced, Tally};
-use crate::log_store::{LogStore, READ_BYTES_MAX};
+use crate::log_store::LogStore;
 use crate::metrics::Metrics;
 use crate::openraft_types::{Entry, LogId, Proposed, Proposer, TypeConfig, Vote};
 use crate::proposal_quota::{EntryCommand, EntryKind};
@@ -294,7 +294,7 @@ impl RaftLogReader<TypeConfig> for DirectLog {
             }
             changed.await;
         };
-        self.store.read(start..end.min(readable), READ_BYTES_MAX).await
+        self.store.read_for_follower(start..end.min(readable)).await
     }
 
     /// openraft calls this only for the entries that it applies.

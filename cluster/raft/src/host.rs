@@ -41,7 +41,7 @@ use crate::request_quota::RequestQuota;
 use crate::state_machine::StateMachine;
 use crate::ticker;
 use crate::vocabulary::{GroupId, HostId, NodeId};
-use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone};
+use crate::wal::{LogSpaceNeeds, Wal, WalConfig, WalDone, WalError};
 use spline_process::clock::Moment;
 
 /// Proposals and messages that may wait for one replica. The senders' windows keep far below this
@@ -154,6 +154,8 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
         // A restarted leader must be elected again. Otherwise entries that it had sent but not
         // synced could get a second meaning in the same term.
         enable_leader_restore: Some(false),
+        // A follower's disk may lose the last batch of its log. The leader then sends it again.
+        allow_log_reversion: Some(true),
         broadcast_submitted_on_append: Some(true),
         api_channel_size: Some(QUEUE_MESSAGES),
         notification_channel_size: Some(QUEUE_MESSAGES),
@@ -165,6 +167,15 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
     config
         .validate()
         .map_err(|e| RaftError::Refused(format!("raft timings do not fit together: {e}")))
+}
+
+impl RaftError {
+    /// Whether [`RaftHost::open`] has failed because the log may have lost what it has acknowledged.
+    pub fn is_corrupt_log(&self) -> bool {
+        let RaftError::Io(error) = self else { return false };
+        let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<WalError>());
+        matches!(inner, Some(WalError::Corrupt { .. }))
+    }
 }
 
 impl RaftHost {

@@ -77,6 +77,8 @@ struct State {
     failed: bool,
     /// An entry was read back, and is not what was written.
     is_damaged: bool,
+    /// An entry up to this one could not be read for a follower. They are all applied.
+    unreadable: Option<u64>,
     /// Bytes found at the start plus bytes appended since. `marks` has this count at some indexes.
     appended: u64,
     marks: VecDeque<(u64, u64)>,
@@ -320,24 +322,50 @@ impl LogStore {
     /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the
     /// runtime's threads.
     pub(crate) async fn read(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<Entry>> {
+        let found = self.load(range, bytes).await;
+        decode(found.inspect_err(|error| self.state().is_damaged |= is_damage(error))?)
+    }
+
+    /// Like [`LogStore::read`], but returns no entries if damage may lie among the applied ones.
+    /// This replica does not need those, and may be the only one that has their effect. They become
+    /// [`unreadable`](Self::unreadable), so that the follower gets a snapshot instead.
+    pub(crate) async fn read_for_follower(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        let error = match self.load(range.clone(), READ_BYTES_MAX).await {
+            Err(error) if is_damage(&error) => error,
+            found => return decode(found?),
+        };
+
+        let mut state = self.state();
+        let applied = state.applied.map(|applied| applied.index).max(state.checkpoint);
+        let Some(applied) = applied.filter(|applied| *applied >= range.start) else {
+            state.is_damaged = true;
+            return Err(error);
+        };
+        if state.unreadable < Some(range.start) {
+            tracing::warn!(%error, "a follower gets a replica transfer in place of damaged entries");
+            state.unreadable = Some(applied.min(range.end - 1));
+        }
+        Ok(Vec::new())
+    }
+
+    /// The entry up to which the log must be purged, because a follower waits for entries that
+    /// cannot be read.
+    pub(crate) fn unreadable(&self) -> Option<u64> {
+        let state = self.state();
+        state.unreadable.filter(|index| state.purged.is_none_or(|purged| purged.index < *index))
+    }
+
+    async fn load(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<WalEntry>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let cached = self.wal.read_cached(self.group, range.clone(), bytes);
-        let found = match cached {
-            Some(found) => found,
-            None => {
-                let wal = self.wal.clone();
-                let group = self.group;
-                tokio::task::spawn_blocking(move || wal.read(group, range, bytes))
-                    .await
-                    .map_err(io::Error::other)?
-                    .inspect_err(|error| {
-                        self.state().is_damaged |= error.kind() == io::ErrorKind::InvalidData
-                    })?
-            }
-        };
-        decode(found)
+        if let Some(cached) = self.wal.read_cached(self.group, range.clone(), bytes) {
+            return Ok(cached);
+        }
+        let wal = self.wal.clone();
+        let group = self.group;
+        let reading = tokio::task::spawn_blocking(move || wal.read(group, range, bytes));
+        reading.await.map_err(io::Error::other)?
     }
 
     /// Reads the first entries of `range`, if they are in memory.
@@ -517,6 +545,10 @@ pub(crate) async fn done(send: impl FnOnce(WalDone)) -> io::Result<()> {
     let (done, outcome) = WalDone::oneshot();
     send(done);
     outcome.await.map_err(|_| io::Error::other("write-ahead log is closed"))?
+}
+
+fn is_damage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
 }
 
 fn log_failed() -> io::Error {

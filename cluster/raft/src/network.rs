@@ -33,10 +33,12 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{SnapshotResponse, TransferLeaderResponse};
+use tokio::sync::oneshot;
 
 use crate::audit::Cause;
 use crate::codec::message::{Reply, Request, To};
 use crate::direct_log::DirectLog;
+use crate::log_store::LogStore;
 use crate::openraft_types::{
     AppendRequest, AppendResult, RpcError, TransferRequest, TypeConfig, Vote, VoteRequest,
     VoteResponse,
@@ -164,7 +166,10 @@ impl NetStreamAppend<TypeConfig> for Client {
             let metrics = self.peers.metrics.clone();
             let acks = self.acks.clone();
             let batching = self.batching.clone();
+            let log = if self.is_for_heartbeats { None } else { self.log.as_ref() };
+            let (input, failure) = until_unreadable(input, log.map(|log| log.store().clone()));
             let answers = append_stream::run(self.to, acks, link, metrics, batching, input);
+            let answers = answers.chain(failure);
             // openraft purges nothing that a running stream still needs, however slow its peer is.
             let receivers = self.receivers.clone();
             let answers = answers.map(move |answer| match answer {
@@ -180,6 +185,27 @@ impl NetStreamAppend<TypeConfig> for Client {
             Ok(answers.boxed())
         })
     }
+}
+
+/// Ends `input` when its next entries cannot be read, for which openraft makes an empty message.
+/// The second stream then has an error, without which openraft would never purge those entries.
+fn until_unreadable(
+    input: impl Stream<Item = AppendRequest> + Unpin,
+    log: Option<LogStore>,
+) -> (impl Stream<Item = AppendRequest> + Unpin, impl Stream<Item = Result<AppendResult, RpcError>>)
+{
+    let (failure, failed) = oneshot::channel();
+    let mut failure = Some(failure);
+    let input = input.take_while(move |append| {
+        let next = append.prev_log_id.map_or(0, |previous| previous.index + 1);
+        let is_unreadable = append.entries.is_empty()
+            && log.as_ref().is_some_and(|log| log.unreadable() >= Some(next));
+        if is_unreadable && let Some(failure) = failure.take() {
+            let _ = failure.send(unreachable("peer lacks damaged entries, it needs a snapshot"));
+        }
+        std::future::ready(!is_unreadable)
+    });
+    (input, stream::once(failed).filter_map(|error| std::future::ready(error.ok().map(Err))))
 }
 
 impl NetVote<TypeConfig> for Client {

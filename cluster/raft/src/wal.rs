@@ -8,8 +8,8 @@
 //! proposed, which matters on a full disk) → the handle below → `state` (readable from here on) →
 //! `pending_blobs` (`blob_writer` gives its large data to a [`BlobStore`]) → `queue` →
 //! `committer` → [`format`] → [`disk`]. `segment_preparer` keeps segments ready. `reader` reads
-//! entries that are no longer in the cache. `recovery` rebuilds the state from the files.
-//! `disk_headroom` tells other users of the disk what the log needs.
+//! entries that are no longer in the cache. `recovery` rebuilds the state from the files,
+//! each a `segment_image`. `disk_headroom` tells other users of the disk what the log needs.
 //!
 //! Invariants: `acked_is_durable` (state, committer, recovery), `bounded` (every field of
 //! [`WalConfig`]).
@@ -29,6 +29,7 @@ mod pending_blobs;
 mod queue;
 mod reader;
 mod recovery;
+mod segment_image;
 mod segment_preparer;
 mod segments;
 mod state;
@@ -59,7 +60,7 @@ pub use disk_headroom::LogSpaceNeeds;
 pub use entry::WalEntry;
 pub use interface::{GroupLog, WalConfig, WalDone, WalError};
 
-use committer::{Committer, Cursor};
+use committer::Committer;
 use disk::{Directory, Disk};
 use format::Record;
 use metrics::Metrics;
@@ -109,8 +110,8 @@ impl Wal {
         let metrics = Metrics::new(metrics);
         metrics.segments(&found.segments);
         let mut state = State::new(found.groups, found.segments, config.cache_bytes);
-        let left = |cursor: &Cursor| cursor.segment.file.bytes() - cursor.offset;
-        state.segments.left = found.cursor.as_ref().map_or(0, left);
+        let sector = disk.sector();
+        state.segments.left = found.cursor.as_ref().map_or(0, |cursor| cursor.left(sector));
 
         let (queue, own_thread) = match config.queue.clone() {
             Some(queue) => (queue, None),
@@ -119,14 +120,14 @@ impl Wal {
                 (thread.queue().clone(), Some(thread))
             }
         };
-        let shared = Arc::new(Shared::new(config, metrics, state));
+        let shared = Arc::new(Shared::new(config, sector, metrics, state));
         shared.sequence.store(found.sequence, Ordering::Release);
         let committer = Committer {
             shared: shared.clone(),
-            log,
             sequence: found.sequence,
             announced: found.announced,
             cursor: found.cursor,
+            is_sealed: found.is_sealed,
             queue: queue.clone(),
         };
         queue.runtime().spawn(committer.run().boxed());
@@ -226,8 +227,8 @@ impl Wal {
     }
 
     /// Reads the entries of `range` that exist, in order, up to `max_bytes` but at least one. They
-    /// come from memory, or else from the disk, which blocks. A record whose crc is wrong is
-    /// `InvalidData`.
+    /// come from memory, or else from the disk, which blocks. A record that is damaged or
+    /// unreadable is `InvalidData`.
     pub fn read(
         &self,
         group: GroupId,
@@ -238,7 +239,11 @@ impl Wal {
         let on_disk =
             found.iter().filter(|found| matches!(found, EntrySource::OnDisk { .. })).count();
         self.open.shared.metrics.disk_reads.inc_by(on_disk as u64);
-        reader::load(group, found)
+        reader::load(group, found, self.open.shared.sector).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                self.open.shared.metrics.damaged_reads.inc();
+            }
+        })
     }
 
     /// Like [`Wal::read`], but returns `None` instead of reading from the disk. For callers that

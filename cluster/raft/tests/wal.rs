@@ -9,6 +9,8 @@ mod damage;
 mod faults;
 #[path = "wal/invalid_segments.rs"]
 mod invalid_segments;
+#[path = "wal/layouts.rs"]
+mod layouts;
 #[path = "wal/model.rs"]
 mod model;
 #[path = "wal/sim.rs"]

@@ -42,6 +42,7 @@ fn open(memory: &Memory) -> Result<(Wal, RecoveredLogs), WalError> {
         queue_bytes: 1 << 20,
         batch_bytes: 4 << 10,
         retry: Duration::from_millis(5),
+        seal_after: None,
         ..WalConfig::default()
     };
     Wal::open_on(Arc::new(memory.clone()), config, &mut Registry::default())

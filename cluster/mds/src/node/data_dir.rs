@@ -52,6 +52,10 @@ const TIMES: [Duration; 3] =
 const REMEDY: &str = "is its disk mounted? If it is lost and spline mds status shows a leader, move data_dir away \
      and set join; if none leads, keep data_dir and run spline-mds restore";
 
+/// What helps if the log may have lost promises. It must not vote again.
+const DAMAGE_REMEDY: &str = "if spline mds status shows a leader, move data_dir away, set join, and \
+     remove the old id; if none leads, keep data_dir and run spline-mds restore";
+
 /// An open data directory.
 pub(crate) struct Directory {
     pub(crate) host: RaftHost,
@@ -116,7 +120,12 @@ pub(crate) async fn open(
     raft.wal.segment_bytes = LOG_SEGMENT_BYTES;
     raft.wal.spare_segments = 1;
     raft.level = level.clone();
-    let host = RaftHost::open(raft, registry).await?;
+    let host = match RaftHost::open(raft, registry).await {
+        Err(error) if error.is_corrupt_log() => {
+            bail!("the raft log is damaged; {DAMAGE_REMEDY}: data_dir={shown} error={error}")
+        }
+        opened => opened?,
+    };
     if !is_new && !host.has_log(GROUP) {
         host.shutdown().await;
         bail!("the raft log is missing but the tables are not; {REMEDY}: data_dir={shown}");

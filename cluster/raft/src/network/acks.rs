@@ -38,6 +38,8 @@ pub(crate) struct Acks {
     answers_since: Mutex<Option<Moment>>,
     /// Of the last reservation.
     tally: Mutex<Option<Tally>>,
+    /// Positions of the tally that their peers turned out not to have, because a disk lost a write.
+    lost: Mutex<BTreeMap<NodeId, LogId>>,
 }
 
 /// Ends [`Acks::answer_locally`] when it is dropped.
@@ -83,10 +85,23 @@ impl Acks {
         self.tally.lock().filter(|tally| tally.leader == leader)
     }
 
+    /// The last entry that `node` has synced past the core of `leader`, unless it has lost that.
+    pub(crate) fn synced_by(&self, leader: LeaderId, node: NodeId) -> Option<LogId> {
+        let synced = self.tally(leader)?.synced_by(node)?;
+        (self.lost.lock().get(&node) != Some(&synced)).then_some(synced)
+    }
+
+    /// Notes that `node` has told `leader` that it lacks `entry`.
+    pub(crate) fn note_conflict(&self, leader: LeaderId, node: NodeId, entry: LogId) {
+        if let Some(synced) = self.synced_by(leader, node).filter(|synced| *synced >= entry) {
+            self.lost.lock().insert(node, synced);
+        }
+    }
+
     /// The last entry that a member is known to have synced. `None` unless `raft` leads.
     pub(crate) fn matched(&self, raft: &RaftMetrics<TypeConfig>, node: NodeId) -> Option<LogId> {
         let in_core = *raft.replication.as_ref()?.get(&node.0)?;
-        in_core.max(self.tally(raft.vote.leader_id).and_then(|tally| tally.synced_by(node)))
+        in_core.max(self.synced_by(raft.vote.leader_id, node))
     }
 
     /// The last entry that a leader knows to be committed.

@@ -300,7 +300,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
     /// removes them. Returns whether there were any.
     fn skip_acknowledged(&mut self, append: &mut AppendRequest) -> bool {
         let leader = append.vote.leader_id;
-        let synced = self.acks.tally(leader).and_then(|tally| tally.synced_by(self.to.node));
+        let synced = self.acks.synced_by(leader, self.to.node);
         let count = append.entries.partition_point(|entry| Some(entry.log_id) <= synced);
         let Some(last) = append.entries.drain(..count).next_back().map(|entry| entry.log_id) else {
             return false;
@@ -398,6 +398,9 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Session<S> {
                 if let Some(followers) = &self.batching.followers {
                     followers.note_answer(self.to.node, sent.bytes, sent.sent_at.elapsed());
                 }
+            }
+            if let (Reply::Conflict, Some(previous)) = (&reply, sent.previous) {
+                self.acks.note_conflict(sent.leader, self.to.node, previous);
             }
             sent.reply = Some(reply);
         }

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::format::SECTOR;
-
 /// Counts the bytes that were admitted and are not written yet.
 pub(super) struct Admission {
+    /// Bytes of the disk's sectors.
+    sector: u64,
     under_way: AtomicU64,
     /// Most admitted bytes, and most bytes of a single entry when nothing else is admitted.
     limit: AtomicU64,
@@ -32,19 +32,18 @@ pub struct AdmissionPermit {
     bytes: u64,
 }
 
-impl Default for Admission {
-    fn default() -> Self {
+impl Admission {
+    pub(super) fn new(sector: u64) -> Self {
         let open = || AtomicU64::new(u64::MAX);
         Admission {
+            sector,
             under_way: AtomicU64::new(0),
             limit: open(),
             alone: open(),
             changed: Notify::new(),
         }
     }
-}
 
-impl Admission {
     /// The segments have room for `bytes`.
     pub(super) fn set(&self, bytes: u64) {
         // An eighth is kept back, because entries that are sent together may be written in two
@@ -59,7 +58,7 @@ impl Admission {
     /// Admits `bytes` if there is room.
     pub(super) fn admit(self: &Arc<Self>, bytes: u64) -> Option<AdmissionPermit> {
         // A record that is written alone takes whole sectors.
-        let bytes = bytes.next_multiple_of(SECTOR as u64);
+        let bytes = bytes.next_multiple_of(self.sector);
         // A refusal changes nothing, so that it does not wake the callers that wait, which include
         // the refused one.
         let enter = |before: u64| {
@@ -127,7 +126,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_more_is_let_in_than_fits_and_who_waits_goes_on() {
-        let admission = Arc::new(Admission::default());
+        let admission = Arc::new(Admission::new(512));
         let unlimited = admission.admit(u64::MAX / 2).expect("a new log");
         admission.set(80 * KIB);
         assert!(admission.admit(1).is_none(), "more is under way than fits");
@@ -159,7 +158,7 @@ mod tests {
 
     #[test]
     fn who_is_refused_wakes_nobody() {
-        let admission = Arc::new(Admission::default());
+        let admission = Arc::new(Admission::new(512));
         admission.set(KIB);
         assert!(admission.changed.notified().now_or_never().is_none());
         assert!(admission.admit(2 * KIB).is_none());

@@ -7,14 +7,20 @@
 //! batch is written only then. So only the last batch of a log can be torn. A failed write poisons
 //! the log for good. The kernel may have dropped the data and marked it clean, so a successful
 //! second attempt would prove nothing.
+//!
+//! Recovery cannot tell damage to the last batch from a torn write, and cuts that batch off. So a
+//! log that is idle or closed gets a *seal*: an empty batch that begins in a later large sector
+//! than the last records end. One bad sector cannot hide both.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use spline_disk::{AlignedBuffer, DiskQueue};
+use tokio::time::Sleep;
 
-use super::format::{self, BatchHeader, SECTOR, SEGMENT_HEADER};
+use super::format::{self, BatchHeader, LARGE_SECTOR, SEGMENT_HEADER};
 use super::group_log::Location;
 use super::queue::{Op, Pick, Room};
 use super::segments::Segment;
@@ -24,26 +30,62 @@ use super::state::{self, Shared, State};
 pub(super) struct Cursor {
     pub(super) segment: Arc<Segment>,
     pub(super) offset: u64,
+    /// The bytes between the start of the disk's sector and `offset`, which are written again with
+    /// the next batch. Empty unless the log was last written to a disk with smaller sectors.
+    pub(super) sector_head: Vec<u8>,
+    /// The segment was prepared with another layout, so its header must be written first.
+    pub(super) needs_header: bool,
+}
+
+impl Cursor {
+    pub(super) fn new(segment: Arc<Segment>, offset: u64) -> Cursor {
+        Cursor { segment, offset, sector_head: Vec::new(), needs_header: false }
+    }
+
+    /// Batches end on multiples of this, on a disk with sectors of `disk_sector` bytes.
+    fn sector(&self, disk_sector: usize) -> u64 {
+        self.segment.layout.sector().max(disk_sector) as u64
+    }
+
+    /// Bytes up to the end of the last whole sector.
+    pub(super) fn left(&self, disk_sector: usize) -> u64 {
+        let bytes = self.segment.file.bytes();
+        (bytes - bytes % self.sector(disk_sector)).saturating_sub(self.offset)
+    }
+}
+
+/// Whether a log is sealed after a batch with so many `records` at `offset`.
+pub(super) fn is_sealed_after(was_sealed: bool, records: usize, offset: u64) -> bool {
+    records == 0 && (was_sealed || offset.is_multiple_of(LARGE_SECTOR as u64))
 }
 
 /// The state of the committing task.
 pub(super) struct Committer {
     pub(super) shared: Arc<Shared>,
-    /// Random number of the log.
-    pub(super) log: u64,
     /// Sequence of the next batch.
     pub(super) sequence: u64,
     /// The `oldest` of the last durable batch. Segments below it are free.
     pub(super) announced: u64,
     /// `None` until a new log has its first segment.
     pub(super) cursor: Option<Cursor>,
+    /// Whether a seal follows the last records.
+    pub(super) is_sealed: bool,
     pub(super) queue: DiskQueue,
 }
 
-/// A batch to write. It has no records if it only announces that segments are free.
+/// Tells whether the log is idle. It is not set anew for each batch, which would cost more.
+struct IdleTimer {
+    sleep: Pin<Box<Sleep>>,
+    /// The log's sequence when the timer was set.
+    sequence: u64,
+}
+
+/// A batch to write. It has no records if it only announces that segments are free, or seals.
 struct Work {
     ops: Vec<Op>,
     oldest: u64,
+    /// Whether it is padded to the end of a large sector, so that a seal can follow.
+    precedes_seal: bool,
 }
 
 /// What the committer does next.
@@ -69,6 +111,7 @@ impl Drop for Committer {
 impl Committer {
     /// Runs until the log is closed or has failed.
     pub(super) async fn run(mut self) {
+        let mut timer = None;
         loop {
             match self.next_step() {
                 Step::Write(work) => {
@@ -77,19 +120,74 @@ impl Committer {
                     }
                 }
                 Step::Yield => tokio::task::yield_now().await,
-                Step::Sleep => self.shared.work.notified().await,
+                Step::Sleep => {
+                    if self.sleep(&mut timer).await && !self.seal_if_room().await {
+                        return;
+                    }
+                }
                 Step::End => return self.end().await,
             }
         }
     }
 
+    /// Waits until there may be work. Returns true if the log is idle and needs a seal.
+    async fn sleep(&self, timer: &mut Option<IdleTimer>) -> bool {
+        let (Some(period), false) = (self.shared.config.seal_after, self.is_sealed) else {
+            self.shared.work.notified().await;
+            return false;
+        };
+
+        let running = timer.get_or_insert_with(|| IdleTimer {
+            sleep: Box::pin(tokio::time::sleep(period)),
+            sequence: self.sequence,
+        });
+        tokio::select! {
+            biased;
+            () = self.shared.work.notified() => return false,
+            () = running.sleep.as_mut() => {}
+        }
+        timer.take().is_some_and(|ended| ended.sequence == self.sequence)
+    }
+
+    /// Seals an idle log, but not with the room that a full one needs. Returns false once the log
+    /// has failed.
+    async fn seal_if_room(&mut self) -> bool {
+        let room = self.room(&self.shared.lock());
+        if room.scarce && room.bytes < room.reserve + 2 * LARGE_SECTOR as u64 {
+            return true;
+        }
+        self.seal().await
+    }
+
+    /// Writes one or two empty batches, if they fit. Returns false once the log has failed.
+    async fn seal(&mut self) -> bool {
+        while let Some(cursor) = &self.cursor
+            && cursor.left(self.shared.sector) > 0
+        {
+            let precedes_seal = !is_sealed_after(self.is_sealed, 0, cursor.offset);
+            let oldest = self.shared.lock().oldest;
+            if !self.commit(Work { ops: Vec::new(), oldest, precedes_seal }).await {
+                return false;
+            }
+            if self.is_sealed {
+                break;
+            }
+        }
+        true
+    }
+
     fn next_step(&mut self) -> Step {
         let shared = self.shared.clone();
         let mut state = shared.lock();
+        if self.should_change_layout(&state) {
+            self.roll(&mut state);
+        }
+
+        let work = |state: &State, ops| Work { ops, oldest: state.oldest, precedes_seal: false };
         loop {
             let room = self.room(&state);
             match state.queue.pick(room) {
-                Pick::Batch(ops) => return Step::Write(Work { ops, oldest: state.oldest }),
+                Pick::Batch(ops) => return Step::Write(work(&state, ops)),
                 Pick::Roll => self.roll(&mut state),
                 Pick::Again => return Step::Yield,
                 Pick::Nothing => break,
@@ -97,7 +195,7 @@ impl Committer {
         }
 
         if self.should_announce(&state) {
-            return Step::Write(Work { ops: Vec::new(), oldest: state.oldest });
+            return Step::Write(work(&state, Vec::new()));
         }
         let waits = state.queue.bytes() > 0 && !state.segments.blocked;
         if state.closing && !waits && state.pending_blobs.bytes() == 0 {
@@ -107,12 +205,19 @@ impl Committer {
         Step::Sleep
     }
 
+    /// Whether the rest of the segment should stay unused, because the cluster's level was raised
+    /// or the directory was moved to another kind of disk. A full log cannot afford that.
+    fn should_change_layout(&self, state: &State) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| cursor.segment.layout != self.shared.layout())
+            && state.queue.bytes() > 0
+            && !state.segments.blocked
+    }
+
     fn room(&self, state: &State) -> Room {
+        let sector = self.shared.sector;
         Room {
-            bytes: self
-                .cursor
-                .as_ref()
-                .map_or(0, |cursor| cursor.segment.file.bytes() - cursor.offset),
+            bytes: self.cursor.as_ref().map_or(0, |cursor| cursor.left(sector)),
+            sector: self.cursor.as_ref().map_or(sector as u64, |cursor| cursor.sector(sector)),
             reserve: state.segments.reserve(),
             batch: self.shared.config.batch_bytes,
             can_roll: !state.segments.ready.is_empty(),
@@ -120,12 +225,15 @@ impl Committer {
         }
     }
 
-    /// Continues in the next ready segment.
+    /// Continues in the next ready segment, if there is one.
     fn roll(&mut self, state: &mut State) {
-        let Some(segment) = state.segments.ready.pop_front() else { return };
+        let Some(prepared) = state.segments.ready.pop_front() else { return };
+        let segment = Arc::new(Segment { layout: self.shared.layout(), ..(*prepared).clone() });
+        let needs_header = segment.layout != prepared.layout;
+
         state.segments.live.push_back(segment.clone());
         state.segments.left = segment.file.bytes() - SEGMENT_HEADER as u64;
-        self.cursor = Some(Cursor { segment, offset: SEGMENT_HEADER as u64 });
+        self.cursor = Some(Cursor { needs_header, ..Cursor::new(segment, SEGMENT_HEADER as u64) });
         state.reckon();
         self.shared.note_spare(state);
         self.shared.metrics.segments(&state.segments);
@@ -136,26 +244,19 @@ impl Committer {
     fn should_announce(&self, state: &State) -> bool {
         state.oldest > self.announced
             && state.segments.live.front().is_some_and(|segment| segment.generation < state.oldest)
-            && self.room(state).bytes >= SECTOR as u64
+            && self.room(state).bytes > 0
     }
 
-    /// Ends the log. Records for which there was no room are refused. An empty batch at the end
-    /// shows later that the last batch of records was complete, so that damage to it is not taken
-    /// for a torn write.
+    /// Ends the log with a seal. Records for which there was no room are refused.
     async fn end(&mut self) {
-        let (left, oldest, seal) = {
-            let mut state = self.shared.lock();
-            (state.queue.drain(), state.oldest, self.room(&state).bytes >= SECTOR as u64)
-        };
+        let left = self.shared.lock().queue.drain();
         for op in left {
             op.done.complete(Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "write-ahead log closed while full",
             )));
         }
-        if seal {
-            self.commit(Work { ops: Vec::new(), oldest }).await;
-        }
+        self.seal().await;
     }
 
     /// Writes one batch. Returns false once the log has failed.
@@ -163,10 +264,10 @@ impl Committer {
         let Some(cursor) = &self.cursor else { return true };
         let segment = cursor.segment.clone();
         let offset = cursor.offset;
-        let (batch, locations) = self.encode(&work, segment.generation, offset);
+        let (batch, locations) = self.encode(&work, cursor);
         let length = batch.as_ref().len();
 
-        let write = segment.file.submit_durable(&self.queue, batch, offset);
+        let write = self.write(cursor, batch);
         let (written, took) = self.shared.metrics.syncs.time(length, write).await;
         self.shared.metrics.sync_seconds.observe(took.as_secs_f64());
         if let Err(error) = written {
@@ -183,7 +284,8 @@ impl Committer {
         self.shared.metrics.batch_bytes.observe(length as f64);
         self.shared.metrics.written_bytes.inc_by(length as u64);
 
-        self.cursor = Some(Cursor { segment, offset: offset + length as u64 });
+        self.cursor = Some(Cursor::new(segment, offset + length as u64));
+        self.is_sealed = is_sealed_after(self.is_sealed, work.ops.len(), offset);
         self.sequence += 1;
         self.shared.sequence.store(self.sequence, Ordering::Release);
         self.announced = work.oldest;
@@ -194,28 +296,51 @@ impl Committer {
         true
     }
 
-    fn encode(&self, work: &Work, generation: u64, offset: u64) -> (AlignedBuffer, Vec<Location>) {
+    async fn write(&self, cursor: &Cursor, mut batch: AlignedBuffer) -> io::Result<()> {
+        let Cursor { segment, offset, sector_head, needs_header } = cursor;
+        if *needs_header {
+            segment.file.submit_durable(&self.queue, segment.header().encode(), 0).await?;
+        }
+        if !sector_head.is_empty() {
+            let mut sectors = AlignedBuffer::default();
+            sectors.extend(sector_head);
+            sectors.extend(batch.as_ref());
+            batch = sectors;
+        }
+        segment.file.submit_durable(&self.queue, batch, offset - sector_head.len() as u64).await
+    }
+
+    fn encode(&self, work: &Work, cursor: &Cursor) -> (AlignedBuffer, Vec<Location>) {
+        let Segment { log, generation, .. } = *cursor.segment;
+        let offset = cursor.offset;
+        let checksum = cursor.segment.header().checksum_at(offset);
+        let sector = cursor.sector(self.shared.sector);
+
         let records: u64 = work.ops.iter().map(|op| op.length).sum();
-        let mut buffer = AlignedBuffer::with_capacity(records as usize + 2 * SECTOR);
+        let mut buffer = AlignedBuffer::with_capacity((records + 2 * sector) as usize);
         format::start_batch(&mut buffer);
         let mut locations = Vec::with_capacity(work.ops.len());
         for op in &work.ops {
             let at = offset + buffer.as_ref().len() as u64;
-            op.record.encode(op.group, &mut buffer);
+            op.record.encode(op.group, &mut buffer, checksum);
             let length = offset + buffer.as_ref().len() as u64 - at;
             // Offsets and lengths fit into u32, because the configuration limits a segment to 1
             // GiB.
             locations.push(Location { generation, offset: at as u32, length: length as u32 });
         }
+
+        let unit = if work.precedes_seal { LARGE_SECTOR as u64 } else { sector };
+        let end = (offset + buffer.as_ref().len() as u64).next_multiple_of(unit);
+        buffer.resize((end - offset).min(cursor.left(self.shared.sector)) as usize);
         let header = BatchHeader {
             length: 0,
             records: work.ops.len() as u32,
-            log: self.log,
+            log,
             generation,
             sequence: self.sequence,
             oldest: work.oldest,
         };
-        format::finish_batch(&mut buffer, header);
+        format::finish_batch(&mut buffer, header, checksum);
         (buffer, locations)
     }
 

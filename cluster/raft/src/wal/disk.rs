@@ -13,12 +13,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
-use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, TMPFS_MAGIC, fstatfs, statfs};
 use nix::sys::statvfs::statvfs;
 use spline_disk::{AlignedBuffer, DiskQueue};
 use spline_process::resource_shortage::Shortage;
 
-use super::format::SECTOR;
+use super::format::{LARGE_SECTOR, SECTOR};
 use super::interface::WalError;
 
 /// Bytes per write while a new file is filled with zeros,
@@ -32,6 +32,10 @@ const PROBE_FILE: &str = "probe";
 
 /// A directory of fixed-size files.
 pub trait Disk: Send + Sync + 'static {
+    /// Bytes of the smallest write that needs no read: [`SECTOR`] or [`LARGE_SECTOR`].
+    fn sector(&self) -> usize {
+        SECTOR
+    }
     /// Names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file.
@@ -48,7 +52,8 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
-/// An open file. Offsets and lengths are multiples of 512 bytes, buffers are aligned to 4096.
+/// An open file. Offsets and lengths are multiples of [`Disk::sector`], buffers are aligned to
+/// 4096.
 pub trait DiskFile: Send + Sync + 'static {
     /// Size in bytes.
     fn bytes(&self) -> u64;
@@ -71,8 +76,11 @@ pub trait DiskFile: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteMode {
     /// With O_DIRECT.
-    Direct,
-    /// Through the page cache, for filesystems and disks that refuse direct IO of 512 bytes.
+    Direct {
+        /// Bytes of the disk's sectors.
+        sector: usize,
+    },
+    /// Through the page cache, for filesystems that refuse direct IO.
     Buffered,
 }
 
@@ -110,10 +118,15 @@ impl Directory {
 
         let mode = match mode {
             Some(mode) => mode,
-            None => probe(&path.join(PROBE_FILE)).map_err(failed("probe direct io"))?,
+            None => probe(path).map_err(failed("probe direct io"))?,
         };
         tracing::info!(path = %path.display(), ?mode, "write-ahead log directory opened");
         Ok(Directory { path: path.to_owned(), mode, _lock: lock })
+    }
+
+    /// How data reaches the disk.
+    pub fn mode(&self) -> WriteMode {
+        self.mode
     }
 
     fn options(&self) -> OpenOptions {
@@ -131,35 +144,65 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     Shortage::of(error).is_some_and(Shortage::is_room)
 }
 
-/// Tries a direct write of 512 bytes. If the filesystem refuses it, the page cache is used.
-fn probe(path: &Path) -> io::Result<WriteMode> {
+/// Whether the error means that the disk cannot return what was stored at that place. Direct IO
+/// passes on a medium error as ENODATA, and a failed integrity check as EILSEQ.
+pub(super) fn is_bad_sector(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw);
+    matches!(errno, Some(Errno::EIO | Errno::ENODATA | Errno::EILSEQ | Errno::EBADMSG))
+}
+
+/// Finds the smallest direct write that the filesystem accepts. Without one, the page cache is used.
+fn probe(dir: &Path) -> io::Result<WriteMode> {
+    // Btrfs accepts smaller direct writes, but passes them through the page cache.
+    let is_btrfs = statfs(dir).is_ok_and(|found| found.filesystem_type() == BTRFS_SUPER_MAGIC);
+    let sectors: &[usize] = if is_btrfs { &[LARGE_SECTOR] } else { &[SECTOR, LARGE_SECTOR] };
+    for &sector in sectors {
+        let tried = match write_direct(&dir.join(PROBE_FILE), sector) {
+            // A full disk says nothing about direct IO, but its existing segments can be used.
+            Err(error) if is_full(&error) => read_direct(dir, sector),
+            tried => tried,
+        };
+        match tried {
+            Err(error) if error.raw_os_error() == Some(Errno::EINVAL as i32) => {}
+            Err(error) if !is_bad_sector(&error) => return Err(error),
+            Ok(()) | Err(_) => return Ok(WriteMode::Direct { sector }),
+        }
+    }
+    tracing::warn!(path = %dir.display(), "direct io refused, using the page cache");
+    Ok(WriteMode::Buffered)
+}
+
+fn write_direct(path: &Path, bytes: usize) -> io::Result<()> {
     let _ = std::fs::remove_file(path);
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create_new(true).custom_flags(OFlag::O_DIRECT.bits());
-    let buffer = AlignedBuffer::zeroed(SECTOR);
+    options.write(true).create_new(true).custom_flags(OFlag::O_DIRECT.bits());
+    let buffer = AlignedBuffer::zeroed(bytes);
     let tried =
-        options.open(path).and_then(|file| file.write_all_at(buffer.as_ref(), SECTOR as u64));
-    match tried {
-        Ok(()) => {
-            std::fs::remove_file(path)?;
-            Ok(WriteMode::Direct)
-        }
-        Err(error) if error.raw_os_error() == Some(Errno::EINVAL as i32) => {
-            tracing::warn!(path = %path.display(), "direct io refused, using the page cache");
-            let _ = std::fs::remove_file(path);
-            Ok(WriteMode::Buffered)
-        }
-        // A full disk says nothing about direct IO. The existing segments can still be used, so
-        // assume that it works.
-        Err(error) if is_full(&error) => {
-            let _ = std::fs::remove_file(path);
-            Ok(WriteMode::Direct)
-        }
-        Err(error) => Err(error),
-    }
+        options.open(path).and_then(|file| file.write_all_at(buffer.as_ref(), bytes as u64));
+    let _ = std::fs::remove_file(path);
+    tried
+}
+
+/// Reads the start of any segment in `dir`, if it has one.
+fn read_direct(dir: &Path, bytes: usize) -> io::Result<()> {
+    let is_segment = |entry: &std::fs::DirEntry| {
+        entry.metadata().is_ok_and(|found| found.is_file() && found.len() > LARGE_SECTOR as u64)
+    };
+    let Some(segment) = std::fs::read_dir(dir)?.flatten().find(is_segment) else { return Ok(()) };
+    let mut options = OpenOptions::new();
+    let file = options.read(true).custom_flags(OFlag::O_DIRECT.bits()).open(segment.path())?;
+    file.read_exact_at(AlignedBuffer::zeroed(bytes).as_mut(), 0)
 }
 
 impl Disk for Directory {
+    fn sector(&self) -> usize {
+        match self.mode {
+            WriteMode::Direct { sector } => sector,
+            // To write a part of a page, the kernel would first read that page.
+            WriteMode::Buffered => LARGE_SECTOR,
+        }
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         std::fs::read_dir(&self.path)?
             .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))

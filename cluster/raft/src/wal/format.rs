@@ -1,7 +1,7 @@
 //! The format on disk: segment header, batch header, record header. All integers are little-endian.
 //!
-//! A segment file has a header area of 4096 bytes, then batches, each starting on a 512-byte
-//! sector. A batch has its header, its records without gaps, and zeros up to the end of the sector.
+//! A segment file has a header area of 4096 bytes, then batches, each starting on a sector. A batch
+//! has its header, its records without gaps, and zeros up to the end of a sector.
 //! Called by the committer (encoding), recovery and the reader (decoding). Knows no file and no
 //! group state.
 //!
@@ -19,11 +19,13 @@ use spline_types::{Level, Versions};
 use super::entry::WalEntry;
 use crate::blob::BlobRef;
 use crate::vocabulary::{GroupId, LogCommand};
-use spline_disk::AlignedBuffer;
+use spline_disk::{AlignedBuffer, xxh3};
 
-/// Unit of writing, in bytes. No two batches share a sector, so a torn write never damages an
+/// Bytes of the smallest sector. No two batches share a sector, so a torn write never damages an
 /// acknowledged batch.
 pub const SECTOR: usize = 512;
+/// Bytes of the largest sector.
+pub const LARGE_SECTOR: usize = 4096;
 /// Bytes before the first batch of a segment.
 pub const SEGMENT_HEADER: usize = 4096;
 /// Bytes of the segment header area that have a meaning in every version of the format.
@@ -43,11 +45,75 @@ const ENTRY_WITH_BLOB: u8 = 6;
 pub const NUMBER_MAX: u64 = 1 << 62;
 
 /// Versions of the segment format. The first 64 bytes of the header have the same layout in every
-/// version. Batches are written in the version of their segment, which was prepared earlier.
+/// version. Batches are written in the version of their segment.
 pub const VERSIONS: Versions = Versions::new(&[
+    // the header names the sector size; batches and records have XXH3, seeded with their address
+    (SEEDED, Level::SEEDED_CHECKSUMS),
     // segment header 64 of 4096 bytes, batch header 48 bytes, record header 32 bytes, crc32c
     (1, Level::FIRST),
 ]);
+const SEEDED: u32 = 2;
+
+/// How the batches of a segment are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    version: u32,
+    sector: usize,
+}
+
+impl Layout {
+    /// The layout of version 1.
+    pub const FIRST: Layout = Layout { version: 1, sector: SECTOR };
+
+    /// The layout that is written at `level`, on a disk with sectors of `sector` bytes.
+    pub fn at(level: Level, sector: usize) -> Layout {
+        let version = VERSIONS.at(level);
+        if version < SEEDED { Layout::FIRST } else { Layout { version, sector } }
+    }
+
+    /// The length of each batch is a multiple of this. On a disk with larger sectors, batches are
+    /// padded further, which every version allows.
+    pub fn sector(self) -> usize {
+        self.sector
+    }
+}
+
+/// The checksum of a batch or record at one place of the log.
+///
+/// All data that ends with its own CRC has the same CRC, so a CRC cannot tell two such blocks of a
+/// guest apart. XXH3 can, and with its seed it also refuses bytes that belong to another place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checksum {
+    /// Of version 1.
+    Crc32c,
+    /// The low 32 bits of XXH3.
+    Xxh3 {
+        /// The sum of the log's random number, the generation times 2^32, and the offset.
+        seed: u64,
+    },
+}
+
+impl Checksum {
+    fn seeded(log: u64, generation: u64, offset: u64) -> Checksum {
+        Checksum::Xxh3 { seed: log.wrapping_add(generation << 32).wrapping_add(offset) }
+    }
+
+    /// The checksum of the place that lies `bytes` further.
+    #[must_use]
+    pub fn after(self, bytes: usize) -> Checksum {
+        match self {
+            Checksum::Crc32c => self,
+            Checksum::Xxh3 { seed } => Checksum::Xxh3 { seed: seed.wrapping_add(bytes as u64) },
+        }
+    }
+
+    fn of(self, bytes: &[u8]) -> u32 {
+        match self {
+            Checksum::Crc32c => crc32c(bytes),
+            Checksum::Xxh3 { seed } => xxh3(seed, bytes) as u32,
+        }
+    }
+}
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];
@@ -63,8 +129,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(get(bytes, at))
 }
 
-/// First 64 bytes of a segment: magic 0..8, version 8..12, zero 12..16, log 16..24, generation
-/// 24..32, bytes 32..40, zero 40..60, crc32c of 0..60 at 60..64.
+/// First 64 bytes of a segment: magic 0..8, version 8..12, sector size 12..16 (zero in version 1),
+/// log 16..24, generation 24..32, bytes 32..40, zero 40..60, crc32c of 0..60 at 60..64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// Random number of the log, the same in all its segments.
@@ -73,6 +139,8 @@ pub struct SegmentHeader {
     pub generation: u64,
     /// Size of the file in bytes.
     pub bytes: u64,
+    /// How its batches are written.
+    pub layout: Layout,
 }
 
 /// Why a segment header was not understood.
@@ -85,12 +153,23 @@ pub enum HeaderError {
 }
 
 impl SegmentHeader {
-    /// Encodes the whole header area of a segment, in the version of `level`.
-    pub fn encode(&self, level: Level) -> AlignedBuffer {
+    /// The checksum of the batch or record at `offset` of this segment.
+    pub fn checksum_at(&self, offset: u64) -> Checksum {
+        if self.layout.version < SEEDED {
+            return Checksum::Crc32c;
+        }
+        Checksum::seeded(self.log, self.generation, offset)
+    }
+
+    /// Encodes the whole header area of a segment.
+    pub fn encode(&self) -> AlignedBuffer {
         let mut area = AlignedBuffer::zeroed(SEGMENT_HEADER);
         let bytes = area.as_mut();
         bytes[0..8].copy_from_slice(&SEGMENT_MAGIC);
-        bytes[8..12].copy_from_slice(&VERSIONS.at(level).to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.layout.version.to_le_bytes());
+        if self.layout.version >= SEEDED {
+            bytes[12..16].copy_from_slice(&(self.layout.sector as u32).to_le_bytes());
+        }
         bytes[16..24].copy_from_slice(&self.log.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.generation.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.bytes.to_le_bytes());
@@ -107,19 +186,26 @@ impl SegmentHeader {
         {
             return Err(HeaderError::Bad);
         }
-        match u32_at(bytes, 8) {
-            version if VERSIONS.read(version).is_none() => Err(HeaderError::Version(version)),
-            _ if u64_at(bytes, 24) > NUMBER_MAX => Err(HeaderError::Bad),
-            _ => Ok(SegmentHeader {
-                log: u64_at(bytes, 16),
-                generation: u64_at(bytes, 24),
-                bytes: u64_at(bytes, 32),
-            }),
+        let version = u32_at(bytes, 8);
+        if VERSIONS.read(version).is_none() {
+            return Err(HeaderError::Version(version));
         }
+
+        let sector = if version < SEEDED { SECTOR } else { u32_at(bytes, 12) as usize };
+        let generation = u64_at(bytes, 24);
+        if generation > NUMBER_MAX || ![SECTOR, LARGE_SECTOR].contains(&sector) {
+            return Err(HeaderError::Bad);
+        }
+        Ok(SegmentHeader {
+            log: u64_at(bytes, 16),
+            generation,
+            bytes: u64_at(bytes, 32),
+            layout: Layout { version, sector },
+        })
     }
 }
 
-/// First 48 bytes of a batch: magic 0..4, crc32c of 8..length at 4..8, length 8..12, records
+/// First 48 bytes of a batch: magic 0..4, checksum of 8..length at 4..8, length 8..12, records
 /// 12..16, log 16..24, generation 24..32, sequence 32..40, oldest 40..48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -141,7 +227,23 @@ pub struct BatchHeader {
 impl BatchHeader {
     /// Decodes the batch at the start of `bytes`. Returns `None` if it is not a whole, intact
     /// batch. `bytes` may be longer than the batch.
-    pub fn decode(bytes: &[u8]) -> Option<BatchHeader> {
+    pub fn decode(bytes: &[u8], checksum: Checksum) -> Option<BatchHeader> {
+        let header = BatchHeader::decode_unverified(bytes)?;
+        let length = header.length as usize;
+        let whole = length >= SECTOR && length.is_multiple_of(SECTOR) && length <= bytes.len();
+        (whole && u32_at(bytes, 4) == checksum.of(&bytes[8..length])).then_some(header)
+    }
+
+    /// Decodes the intact batch at `offset` of a file, whatever its version, log and generation.
+    pub fn find(file: &[u8], offset: usize) -> Option<BatchHeader> {
+        let bytes = file.get(offset..)?;
+        let claimed = BatchHeader::decode_unverified(bytes)?;
+        let seeded = Checksum::seeded(claimed.log, claimed.generation, offset as u64);
+        BatchHeader::decode(bytes, seeded).or_else(|| BatchHeader::decode(bytes, Checksum::Crc32c))
+    }
+
+    /// Decodes only the header at the start of `bytes`. The batch may be torn or damaged.
+    pub fn decode_unverified(bytes: &[u8]) -> Option<BatchHeader> {
         if bytes.len() < SECTOR || bytes[0..4] != BATCH_MAGIC {
             return None;
         }
@@ -154,12 +256,7 @@ impl BatchHeader {
             oldest: u64_at(bytes, 40),
         };
         let numbers = [header.generation, header.sequence, header.oldest];
-        if numbers.iter().any(|number| *number > NUMBER_MAX) {
-            return None;
-        }
-        let length = header.length as usize;
-        let whole = length >= SECTOR && length.is_multiple_of(SECTOR) && length <= bytes.len();
-        (whole && u32_at(bytes, 4) == crc32c(&bytes[8..length])).then_some(header)
+        numbers.iter().all(|number| *number <= NUMBER_MAX).then_some(header)
     }
 }
 
@@ -169,9 +266,9 @@ pub fn start_batch(buffer: &mut AlignedBuffer) {
     buffer.resize(BATCH_HEADER);
 }
 
-/// Pads the batch to whole sectors and writes its header. The length comes from the buffer, not
-/// from `header`.
-pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
+/// Pads the batch to a multiple of [`SECTOR`] and writes its header. The length comes from the
+/// buffer, not from `header`.
+pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader, checksum: Checksum) {
     let length = buffer.as_ref().len().next_multiple_of(SECTOR);
     buffer.resize(length);
     let bytes = buffer.as_mut();
@@ -183,8 +280,8 @@ pub fn finish_batch(buffer: &mut AlignedBuffer, header: BatchHeader) {
     bytes[24..32].copy_from_slice(&header.generation.to_le_bytes());
     bytes[32..40].copy_from_slice(&header.sequence.to_le_bytes());
     bytes[40..48].copy_from_slice(&header.oldest.to_le_bytes());
-    let crc = crc32c(&bytes[8..]);
-    bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    let sum = checksum.of(&bytes[8..]);
+    bytes[4..8].copy_from_slice(&sum.to_le_bytes());
 }
 
 /// A record of one group. An entry whose blob lies outside of the log has kind 6, and in place of
@@ -240,10 +337,10 @@ impl Record {
         }
     }
 
-    /// Appends the record: crc32c of 4..end at 0..4, kind 4, zero 5..8, group 8..12, header length
-    /// 12..16, index 16..24, meta length 24..28, payload length 28..32, then header, meta, payload.
-    /// Lengths must fit a segment.
-    pub fn encode(&self, group: GroupId, buffer: &mut AlignedBuffer) {
+    /// Appends the record: checksum of 4..end at 0..4, kind 4, zero 5..8, group 8..12, header
+    /// length 12..16, index 16..24, meta length 24..28, payload length 28..32, then header, meta,
+    /// payload. Lengths must fit a segment. `checksum` is that of the start of `buffer`.
+    pub fn encode(&self, group: GroupId, buffer: &mut AlignedBuffer, checksum: Checksum) {
         let (kind, index, [header, meta, payload]) = self.parts();
         let blob_ref = self.blob_ref();
         let payload = match &blob_ref {
@@ -263,8 +360,8 @@ impl Record {
             buffer.extend(part);
         }
         let bytes = &mut buffer.as_mut()[start..];
-        let crc = crc32c(&bytes[4..]);
-        bytes[0..4].copy_from_slice(&crc.to_le_bytes());
+        let sum = checksum.after(start).of(&bytes[4..]);
+        bytes[0..4].copy_from_slice(&sum.to_le_bytes());
     }
 }
 
@@ -286,7 +383,7 @@ pub struct RawRecord<'a> {
 
 impl<'a> RawRecord<'a> {
     /// Decodes the intact record at the start of `bytes`, which may be longer.
-    pub fn decode(bytes: &'a [u8]) -> Option<RawRecord<'a>> {
+    pub fn decode(bytes: &'a [u8], checksum: Checksum) -> Option<RawRecord<'a>> {
         if bytes.len() < RECORD_HEADER {
             return None;
         }
@@ -296,7 +393,7 @@ impl<'a> RawRecord<'a> {
         let index = u64_at(bytes, 16);
         if length > bytes.len()
             || index > NUMBER_MAX
-            || u32_at(bytes, 0) != crc32c(&bytes[4..length])
+            || u32_at(bytes, 0) != checksum.of(&bytes[4..length])
         {
             return None;
         }

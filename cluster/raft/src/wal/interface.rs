@@ -12,7 +12,7 @@ use spline_disk::DiskQueue;
 use spline_types::ClusterLevel;
 use tokio::sync::oneshot;
 
-use super::format::{BATCH_HEADER, Record, SECTOR, SEGMENT_HEADER};
+use super::format::{BATCH_HEADER, LARGE_SECTOR, Record, SECTOR, SEGMENT_HEADER};
 
 /// The log may take one part in this many of its disk before groups are asked for checkpoints. From
 /// 16 GiB on, the usual limit applies.
@@ -51,6 +51,9 @@ pub struct WalConfig {
     /// How soon to try again after a segment could not be prepared, for example because the disk is
     /// full.
     pub retry: Duration,
+    /// When the log has been idle for this long, or at most twice as long, it is sealed: an empty
+    /// batch proves that the last records were complete. `None`: only when it is closed.
+    pub seal_after: Option<Duration>,
     /// The cluster's level, which decides in which versions segments are written.
     pub level: ClusterLevel,
     /// The queue of the IO thread that writes the log. Without one, the log starts a thread of its
@@ -69,6 +72,7 @@ impl Default for WalConfig {
             queue_bytes: 256 << 20,
             batch_bytes: 4 << 20,
             retry: Duration::from_secs(1),
+            seal_after: Some(Duration::from_millis(500)),
             level: ClusterLevel::default(),
             queue: None,
         }
@@ -114,6 +118,7 @@ impl WalConfig {
     /// Most bytes of an encoded entry.
     pub(super) fn max_entry_bytes(&self) -> u64 {
         let reserve = WalConfig::reserve_bytes(self.segment_bytes);
+        let reserve = reserve.next_multiple_of(LARGE_SECTOR as u64);
         let used = (SEGMENT_HEADER + BATCH_HEADER + SECTOR) as u64 + reserve;
         self.segment_bytes.saturating_sub(used)
     }
@@ -162,8 +167,9 @@ pub enum WalError {
         /// The system's error.
         source: io::Error,
     },
-    /// There are bad bytes with valid ones after them. Acknowledged entries may be lost, so nothing
-    /// is cut off. This replica must be rebuilt from its peers.
+    /// There are bad bytes with valid ones after them, or a sector that may hold the last batch is
+    /// unreadable. Acknowledged entries may be lost, so nothing is cut off. This replica must be
+    /// rebuilt from its peers.
     #[error(
         "write-ahead log is damaged before its end; nothing was cut off; rebuild this replica \
          from its peers, segment={segment} offset={offset}"

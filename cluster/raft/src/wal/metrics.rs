@@ -27,6 +27,8 @@ declare_metrics! {
             => "spline_wal_written_bytes", "Bytes written with padding";
         /// Entries read from the disk because they were no longer in memory.
         pub(super) disk_reads: Counter => "spline_wal_disk_reads", "Entries read from the disk";
+        pub(super) damaged_reads: Counter
+            => "spline_wal_damaged_reads", "Reads that met a damaged or unreadable entry";
         pub(super) truncations: Counter
             => "spline_wal_truncations", "Ends of logs that were cut off";
         live: Gauge => "spline_wal_segments_live", "Segments with needed records";

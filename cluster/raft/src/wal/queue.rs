@@ -11,7 +11,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::format::{BATCH_HEADER, Record, SECTOR};
+use super::format::{BATCH_HEADER, Record};
 use super::interface::WalDone;
 use crate::blob::BlobRef;
 use crate::vocabulary::{GroupId, LogCommand};
@@ -60,6 +60,8 @@ pub(super) struct Room {
     /// Bytes of this that are kept for records that make room: purges, and for half of it also new
     /// leaders' first entries.
     pub(super) reserve: u64,
+    /// A batch is padded until a multiple of so many bytes is left.
+    pub(super) sector: u64,
     /// Bytes after which a batch is closed.
     pub(super) batch: u64,
     /// Whether a next segment is ready.
@@ -80,8 +82,8 @@ impl Room {
             Record::Entry(_) => self.reserve,
             _ => 0,
         };
-        let limit = self.bytes.saturating_sub(kept);
-        (used + op.length).next_multiple_of(SECTOR as u64) <= limit
+        let left = self.bytes.checked_sub(used + op.length);
+        left.is_some_and(|left| left - left % self.sector >= kept)
     }
 }
 
@@ -269,7 +271,8 @@ mod tests {
     fn rolls_when_the_next_record_does_not_fit_and_closes_batches_by_bytes() {
         let mut queue = Queue::default();
         (0..4).for_each(|index| queue.push(entry(1, index, 968)));
-        let room = Room { bytes: 1 << 20, reserve: 0, batch: 2500, can_roll: true, scarce: false };
+        let room =
+            Room { bytes: 1 << 20, reserve: 0, batch: 2500, can_roll: true, scarce: false, ..FULL };
         assert_eq!(taken(queue.pick(room)).len(), 2);
         assert!(matches!(queue.pick(Room { bytes: 512, ..room }), Pick::Roll));
         assert_eq!(taken(queue.pick(room)).len(), 2);
@@ -323,8 +326,14 @@ mod tests {
         assert_eq!(pick(Room { bytes: 1024, ..full }, op(1, Record::Purge(9, Bytes::new()))), 1);
     }
 
-    const FULL: Room =
-        Room { bytes: 4096, reserve: 2048, batch: 1 << 20, can_roll: false, scarce: true };
+    const FULL: Room = Room {
+        bytes: 4096,
+        reserve: 2048,
+        sector: 512,
+        batch: 1 << 20,
+        can_roll: false,
+        scarce: true,
+    };
 
     #[test]
     fn a_full_disk_does_not_make_a_pick_walk_the_whole_queue() {
@@ -396,7 +405,7 @@ mod tests {
                 ops.push_back(op);
             }
         }
-        (taken, used.next_multiple_of(SECTOR as u64))
+        (taken, used.next_multiple_of(room.sector))
     }
 
     proptest! {

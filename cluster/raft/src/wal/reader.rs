@@ -6,8 +6,9 @@
 
 use std::io;
 
+use super::disk::is_bad_sector;
 use super::entry::WalEntry;
-use super::format::{RawRecord, Record, SECTOR};
+use super::format::{RawRecord, Record};
 use super::group_log::Location;
 use super::segments::Segment;
 use super::state::EntrySource;
@@ -20,22 +21,42 @@ const READ_LIMIT: u64 = 1 << 20;
 /// Records of other groups between two wanted ones are read too, up to this many bytes.
 const GAP_LIMIT: u64 = 32 << 10;
 
-/// Reads the entries, in order. `InvalidData` if a record is not the one that was written there.
-pub(super) fn load(group: GroupId, found: Vec<EntrySource>) -> io::Result<Vec<WalEntry>> {
+/// Reads the entries, in order, from a disk with sectors of `sector` bytes. `InvalidData` if a
+/// record is unreadable, or not the one that was written there.
+pub(super) fn load(
+    group: GroupId,
+    found: Vec<EntrySource>,
+    sector: usize,
+) -> io::Result<Vec<WalEntry>> {
     let mut entries = Vec::with_capacity(found.len());
-    let mut window = Window::default();
+    let mut window = Window { sector: sector as u64, ..Window::default() };
     for at in 0..found.len() {
         match &found[at] {
             EntrySource::Cached(entry) => entries.push(entry.clone()),
             EntrySource::OnDisk { index, location, segment, blob_ref } => {
-                if !window.holds(location) {
-                    window.read(segment, location, end_of_run(&found[at..]))?;
+                let entry = window
+                    .fill(segment, location, &found[at..])
+                    .and_then(|()| window.entry(group, *index, location, segment, blob_ref));
+                match entry {
+                    Ok(Some(entry)) => entries.push(entry),
+                    Err(error) if !is_bad_sector(&error) => return Err(error),
+                    Ok(None) | Err(_) => return Err(damaged(group, *index, location, segment)),
                 }
-                entries.push(window.entry(group, *index, location, segment, blob_ref)?);
             }
         }
     }
     Ok(entries)
+}
+
+fn damaged(group: GroupId, index: u64, at: &Location, segment: &Segment) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!(
+            "write-ahead log record is damaged or unreadable; check the disk, segment={} offset={} \
+             group={group} index={index}",
+            segment.name, at.offset
+        ),
+    )
 }
 
 fn end(location: &Location) -> u64 {
@@ -66,6 +87,10 @@ fn end_of_run(found: &[EntrySource]) -> u64 {
 /// The bytes that were read last.
 #[derive(Default)]
 struct Window {
+    sector: u64,
+    /// Whether a read has met a bad sector. It may belong to another group, so each record is read
+    /// alone from then on.
+    has_met_bad_sector: bool,
     generation: u64,
     start: u64,
     buffer: AlignedBuffer,
@@ -79,9 +104,28 @@ impl Window {
             && end(location) <= reached
     }
 
+    /// Makes the window hold the record at `first`, which is the first of `wanted`.
+    fn fill(
+        &mut self,
+        segment: &Segment,
+        first: &Location,
+        wanted: &[EntrySource],
+    ) -> io::Result<()> {
+        if self.holds(first) {
+            return Ok(());
+        }
+        if !self.has_met_bad_sector {
+            match self.read(segment, first, end_of_run(wanted)) {
+                Err(error) if is_bad_sector(&error) => self.has_met_bad_sector = true,
+                outcome => return outcome,
+            }
+        }
+        self.read(segment, first, end(first))
+    }
+
     fn read(&mut self, segment: &Segment, first: &Location, end: u64) -> io::Result<()> {
-        let start = u64::from(first.offset) / SECTOR as u64 * SECTOR as u64;
-        let length = end.next_multiple_of(SECTOR as u64) - start;
+        let start = u64::from(first.offset) / self.sector * self.sector;
+        let length = end.next_multiple_of(self.sector) - start;
         self.buffer.clear();
         self.buffer.resize(length as usize);
         segment.file.read_at(self.buffer.as_mut(), start)?;
@@ -90,6 +134,7 @@ impl Window {
         Ok(())
     }
 
+    /// `None` if the record is not the one that was written there.
     fn entry(
         &self,
         group: GroupId,
@@ -97,10 +142,10 @@ impl Window {
         at: &Location,
         segment: &Segment,
         blob_ref: &BlobRef,
-    ) -> io::Result<WalEntry> {
+    ) -> io::Result<Option<WalEntry>> {
         let start = (u64::from(at.offset) - self.start) as usize;
         let bytes = &self.buffer.as_ref()[start..start + at.length as usize];
-        let raw = RawRecord::decode(bytes)
+        let raw = RawRecord::decode(bytes, segment.header().checksum_at(at.offset.into()))
             .filter(|raw| raw.group == group && raw.length() == bytes.len());
         // The blob stays as long as `blob_ref` is held.
         let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), blob_ref.get()) {
@@ -108,16 +153,6 @@ impl Window {
             (Some(raw), None) => raw.to_record().and_then(Record::into_entry),
             (None, _) => None,
         };
-        match entry {
-            Some(entry) => Ok(entry),
-            None => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "write-ahead log record is damaged; rebuild this replica from its peers, \
-                     segment={} offset={} group={group} index={index}",
-                    segment.name, at.offset
-                ),
-            )),
-        }
+        Ok(entry)
     }
 }

@@ -7,22 +7,25 @@
 //! may be torn. A bad place that is followed by a valid batch of this log means that acknowledged
 //! records are damaged. It is reported as [`WalError::Corrupt`] and never cut off. Data of a
 //! recycled segment's earlier use has an older generation and does not count.
+//!
+//! A sector that cannot be read matters only if it may hold a batch: inside the log, or where the
+//! next batch would be.
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::committer::Cursor;
-use super::disk::{Disk, DiskFile};
+use super::committer::{Cursor, is_sealed_after};
+use super::disk::Disk;
 use super::format::{
-    BATCH_HEADER, BatchHeader, HeaderError, RawRecord, Record, SECTOR, SEGMENT_HEADER,
-    SegmentHeader,
+    BATCH_HEADER, BatchHeader, Checksum, HeaderError, Layout, RawRecord, Record, SECTOR,
+    SEGMENT_HEADER, SegmentHeader,
 };
 use super::group_log::{EntryCell, Group, Location};
 use super::interface::{WalConfig, WalError};
+use super::segment_image::SegmentImage;
 use super::segments::{Segment, Segments, file_number};
 use crate::blob::BlobRef;
 use crate::vocabulary::GroupId;
@@ -39,6 +42,8 @@ pub(super) struct Recovery {
     pub(super) sequence: u64,
     /// The `oldest` of the last durable batch.
     pub(super) announced: u64,
+    /// Whether a seal follows the last records.
+    pub(super) is_sealed: bool,
 }
 
 /// A record in the form that replay needs: entries by location, others by content.
@@ -60,15 +65,21 @@ struct Run {
     last: u64,
     /// The `oldest` of the last batch.
     oldest: u64,
-    /// Whether there is a batch of this use of the segment after `end`, or the file is too short.
+    is_sealed: bool,
+    /// Whether a batch has a content that no writer produces, or the file is too short.
     damaged: bool,
+    /// The newest generation of this log's intact batches after `end`. They are of an earlier use
+    /// of the file, unless a batch before them is damaged or the write of the header was lost.
+    generation_beyond: Option<u64>,
+    /// Whether a bad sector may hide a batch at `end`.
+    may_go_on: bool,
     seen: Vec<ReplayRecord>,
 }
 
 /// A segment file without a readable header: torn while it was recycled, or damaged.
 struct HeaderlessSegment {
     segment: Arc<Segment>,
-    bytes: AlignedBuffer,
+    image: SegmentImage,
 }
 
 fn io_failed(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> WalError {
@@ -92,15 +103,20 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<Recovery, W
 
     let oldest =
         runs.iter().filter(|run| run.first.is_some()).map(|run| run.oldest).max().unwrap_or(0);
+    if let Some(run) = runs.iter().find(|run| run.generation_beyond >= Some(oldest)) {
+        return corrupt(&run.segment, run.end);
+    }
     let (freed, chain): (Vec<Run>, Vec<Run>) =
         runs.into_iter().partition(|run| run.segment.generation < oldest);
     ensure_unbroken(&chain, oldest)?;
+    ensure_end_is_readable(&chain)?;
     // Only a batch proves to which log a file belongs. Segments without a batch may be deleted or
     // recycled before the strays are, and the next recovery would then find a file that it must
     // refuse. So this recovery refuses it already.
     let proven = log.filter(|_| chain.iter().any(|run| run.first.is_some()));
     for stray in &strays {
-        if holds_batch(stray.bytes.as_ref(), proven, oldest) {
+        let newest = newest_generation(stray.image.bytes.as_ref(), 0, proven);
+        if newest >= Some(oldest) || may_hide_batch(&stray.image, SEGMENT_HEADER, None) {
             return corrupt(&stray.segment, 0);
         }
     }
@@ -109,10 +125,11 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<Recovery, W
     let mut segments = Segments { next_generation, next_file, ..Segments::default() };
     segments.free.extend(freed.into_iter().map(|run| run.segment));
     segments.free.extend(strays.into_iter().map(|stray| stray.segment));
-    let (sequence, cursor) = sort_segments(chain, &mut segments, config)?;
+    let is_sealed = chain.iter().rfind(|run| run.first.is_some()).is_none_or(|run| run.is_sealed);
+    let (sequence, cursor) = sort_segments(chain, &mut segments, config, disk.sector())?;
     let live = segments.live.len();
     tracing::info!(groups = groups.len(), live, sequence, "write-ahead log recovered");
-    Ok(Recovery { groups, segments, cursor, log, sequence, announced: oldest })
+    Ok(Recovery { groups, segments, cursor, log, sequence, announced: oldest, is_sealed })
 }
 
 type Scan = (Option<u64>, Vec<Run>, Vec<HeaderlessSegment>);
@@ -123,35 +140,41 @@ fn scan_all(disk: &dyn Disk, numbered: &[(u64, &str)]) -> Result<Scan, WalError>
     let mut strays = Vec::new();
     for (_, name) in numbered {
         let file = disk.open(name).map_err(io_failed("open segment", name))?;
-        let bytes = read_whole(file.as_ref(), name)?;
-        let segment = |generation| {
-            Arc::new(Segment { generation, name: (*name).to_owned(), file: file.clone() })
-        };
-        match SegmentHeader::decode(bytes.as_ref()) {
-            Err(HeaderError::Bad) => strays.push(HeaderlessSegment { segment: segment(0), bytes }),
+        let image = SegmentImage::read(file.as_ref(), disk.sector())
+            .map_err(io_failed("read segment", name))?;
+        if image.bad_sectors() > 0 {
+            tracing::warn!(
+                segment = name,
+                sectors = image.bad_sectors(),
+                "write-ahead log segment has unreadable sectors; check the disk"
+            );
+        }
+
+        let name = (*name).to_owned();
+        let unknown = Segment { log: 0, generation: 0, layout: Layout::FIRST, name, file };
+        match SegmentHeader::decode(image.bytes.as_ref()) {
+            Err(HeaderError::Bad) => {
+                strays.push(HeaderlessSegment { segment: Arc::new(unknown), image });
+            }
             Err(HeaderError::Version(version)) => {
-                return Err(WalError::Version { segment: (*name).to_owned(), version });
+                return Err(WalError::Version { segment: unknown.name, version });
             }
             Ok(header) => {
                 if *log.get_or_insert(header.log) != header.log {
-                    return corrupt(&segment(header.generation), 0);
+                    return corrupt(&unknown, 0);
                 }
-                runs.push(scan(segment(header.generation), &header, bytes.as_ref()));
+                let SegmentHeader { log, generation, layout, .. } = header;
+                let segment = Arc::new(Segment { log, generation, layout, ..unknown });
+                runs.push(scan(segment, &header, &image));
             }
         }
     }
     Ok((log, runs, strays))
 }
 
-fn read_whole(file: &dyn DiskFile, name: &str) -> Result<AlignedBuffer, WalError> {
-    let length = file.bytes() as usize / SECTOR * SECTOR;
-    let mut bytes = AlignedBuffer::zeroed(length);
-    file.read_at(bytes.as_mut(), 0).map_err(io_failed("read segment", name))?;
-    Ok(bytes)
-}
-
 /// Reads the batches of one segment up to the first bad one.
-fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
+fn scan(segment: Arc<Segment>, header: &SegmentHeader, image: &SegmentImage) -> Run {
+    let bytes = image.bytes.as_ref();
     let generation = header.generation;
     let mut run = Run {
         segment,
@@ -160,22 +183,28 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
         end: SEGMENT_HEADER as u64,
         last: 0,
         oldest: 0,
+        is_sealed: false,
         damaged: (bytes.len() as u64) < header.bytes,
+        generation_beyond: None,
+        may_go_on: false,
         seen: Vec::new(),
     };
 
-    while let Some(batch) = bytes.get(run.end as usize..).and_then(BatchHeader::decode) {
+    while let Some(rest) = bytes.get(run.end as usize..)
+        && let Some(batch) = BatchHeader::decode(rest, header.checksum_at(run.end))
+    {
         let ours = batch.log == header.log && batch.generation == generation;
         if !ours || run.first.is_some_and(|_| batch.sequence != run.next) {
             break;
         }
 
-        let start = run.end as usize;
-        let body = &bytes[start..start + batch.length as usize];
+        let body = &rest[..batch.length as usize];
         // The oldest needed segment never goes back, and is never younger than the batch's own
         // segment.
-        let sound = (run.oldest..=generation).contains(&batch.oldest);
-        if !sound || !read_records(&batch, body, run.end, &mut run.seen) {
+        let sound = (run.oldest..=generation).contains(&batch.oldest)
+            && body.len().is_multiple_of(header.layout.sector());
+        let checksum = header.checksum_at(run.end);
+        if !sound || !read_records(&batch, body, run.end, checksum, &mut run.seen) {
             run.damaged = true;
             break;
         }
@@ -183,13 +212,13 @@ fn scan(segment: Arc<Segment>, header: &SegmentHeader, bytes: &[u8]) -> Run {
         run.first.get_or_insert(batch.sequence);
         run.next = batch.sequence + 1;
         run.last = run.end;
+        run.is_sealed = is_sealed_after(run.is_sealed, batch.records as usize, run.end);
         run.end += u64::from(batch.length);
         run.oldest = batch.oldest;
     }
 
-    let rest = bytes.get(run.end as usize..).unwrap_or_default();
-    run.damaged |=
-        holds_batch_of(rest, |batch| batch.log == header.log && batch.generation == generation);
+    run.generation_beyond = newest_generation(bytes, run.end as usize, Some(header.log));
+    run.may_go_on = may_hide_batch(image, run.end as usize, Some(generation));
     run
 }
 
@@ -198,11 +227,12 @@ fn read_records(
     batch: &BatchHeader,
     bytes: &[u8],
     offset: u64,
+    checksum: Checksum,
     seen: &mut Vec<ReplayRecord>,
 ) -> bool {
     let mut at = BATCH_HEADER;
     for _ in 0..batch.records {
-        let Some(raw) = RawRecord::decode(&bytes[at..]) else { return false };
+        let Some(raw) = RawRecord::decode(&bytes[at..], checksum.after(at)) else { return false };
         if let Some(index) = raw.entry_index() {
             let offset = (offset + at as u64) as u32;
             let location =
@@ -226,18 +256,34 @@ fn read_records(
     true
 }
 
-fn holds_batch_of(bytes: &[u8], wanted: impl Fn(&BatchHeader) -> bool) -> bool {
-    (0..bytes.len())
-        .step_by(SECTOR)
-        .any(|at| BatchHeader::decode(&bytes[at..]).as_ref().is_some_and(&wanted))
+/// The newest generation of the intact batches from `start` on: of `log`, or of any log if it is not
+/// known which one this is.
+fn newest_generation(file: &[u8], start: usize, log: Option<u64>) -> Option<u64> {
+    let batches = (start..file.len()).step_by(SECTOR).filter_map(|at| BatchHeader::find(file, at));
+    let own = batches.filter(|batch| log.is_none_or(|log| log == batch.log));
+    own.map(|batch| batch.generation).max()
 }
 
-/// Whether a file has a batch that may be needed: of `log`, or of any log if it is not known which
-/// one this is.
-fn holds_batch(bytes: &[u8], log: Option<u64>, oldest: u64) -> bool {
-    holds_batch_of(bytes, |batch| {
-        log.is_none_or(|log| log == batch.log) && batch.generation >= oldest
-    })
+/// Whether a batch may begin at `start` that would be intact but for a bad sector. `generation` is
+/// that of the segment, if it is known.
+fn may_hide_batch(image: &SegmentImage, start: usize, generation: Option<u64>) -> bool {
+    let header = image.bytes.as_ref().get(start..).and_then(BatchHeader::decode_unverified);
+    let length = match header {
+        Some(header) if generation.is_none_or(|own| own == header.generation) => header.length,
+        _ => 0,
+    };
+    image.is_unreadable(start..start + SECTOR.max(length as usize))
+}
+
+/// Checks that no bad sector hides a batch after the last one: in its segment, or at the start of
+/// the next.
+fn ensure_end_is_readable(chain: &[Run]) -> Result<(), WalError> {
+    let last = chain.iter().rposition(|run| run.first.is_some());
+    let candidates = last.map_or(0..1, |last| last..last + 2);
+    match candidates.filter_map(|at| chain.get(at)).find(|run| run.may_go_on) {
+        Some(run) => corrupt(&run.segment, run.end),
+        None => Ok(()),
+    }
 }
 
 /// Checks that the chain starts with the oldest needed segment and has every batch, and that no two
@@ -321,6 +367,7 @@ fn sort_segments(
     chain: Vec<Run>,
     segments: &mut Segments,
     config: &WalConfig,
+    sector: usize,
 ) -> Result<(u64, Option<Cursor>), WalError> {
     let last = chain.iter().rposition(|run| run.first.is_some());
     let mut sequence = 1;
@@ -328,15 +375,14 @@ fn sort_segments(
     for (at, run) in chain.into_iter().enumerate() {
         if run.first.is_some() {
             if Some(at) == last {
-                rewrite(&run.segment, run.last..run.end)?;
+                cursor = Some(rewrite_last_batch(&run, sector as u64)?);
                 sequence = run.next;
-                cursor = Some(Cursor { segment: run.segment.clone(), offset: run.end });
             }
             segments.live.push_back(run.segment);
         } else if last.is_none_or(|last| at > last)
             && run.segment.file.bytes() == config.segment_bytes
         {
-            rewrite(&run.segment, 0..SEGMENT_HEADER as u64)?;
+            run.segment.write_header().map_err(io_failed("rewrite segment", &run.segment.name))?;
             segments.ready.push_back(run.segment);
         } else {
             segments.free.push(run.segment);
@@ -345,8 +391,15 @@ fn sort_segments(
     Ok((sequence, cursor))
 }
 
-fn rewrite(Segment { file, name, .. }: &Segment, range: Range<u64>) -> Result<(), WalError> {
-    let mut bytes = AlignedBuffer::zeroed((range.end - range.start) as usize);
-    file.read_at(bytes.as_mut(), range.start).map_err(io_failed("read segment", name))?;
-    file.write_durable(bytes.as_ref(), range.start).map_err(io_failed("rewrite segment", name))
+/// Writes the sectors of the last batch again, and returns the place after it.
+fn rewrite_last_batch(run: &Run, sector: u64) -> Result<Cursor, WalError> {
+    let Segment { file, name, .. } = &*run.segment;
+    let start = run.last - run.last % sector;
+    let mut bytes = AlignedBuffer::zeroed((run.end.next_multiple_of(sector) - start) as usize);
+    file.read_at(bytes.as_mut(), start).map_err(io_failed("read segment", name))?;
+    file.write_durable(bytes.as_ref(), start).map_err(io_failed("rewrite segment", name))?;
+
+    let end = (run.end - start) as usize;
+    let sector_head = bytes.as_ref()[end - end % sector as usize..end].to_vec();
+    Ok(Cursor { sector_head, ..Cursor::new(run.segment.clone(), run.end) })
 }

@@ -11,7 +11,6 @@ use std::sync::{Arc, PoisonError};
 use spline_process::resource_shortage::remedy;
 
 use super::disk::{Disk, DiskFile, is_full};
-use super::format::SegmentHeader;
 use super::interface::SMALLEST_SEGMENT;
 use super::segments::{Segment, SegmentWork};
 use super::state::{Shared, State};
@@ -176,15 +175,17 @@ impl SegmentPreparer {
 
     fn create(&self, name: String, generation: u64) -> io::Result<Segment> {
         let file = self.create_file(&name)?;
-        let segment = Segment { generation, name, file };
-        self.write_header(&segment).inspect_err(|_| self.delete(&segment))?;
+        let segment =
+            Segment { log: self.log, generation, layout: self.shared.layout(), name, file };
+        segment.write_header().inspect_err(|_| self.delete(&segment))?;
         Ok(segment)
     }
 
     /// If the header can not be written, the file is deleted instead of tried again.
     fn recycle(&self, old: &Segment, generation: u64) -> io::Result<Segment> {
-        let segment = Segment { generation, name: old.name.clone(), file: old.file.clone() };
-        self.write_header(&segment).inspect_err(|error| {
+        let segment =
+            Segment { log: self.log, generation, layout: self.shared.layout(), ..old.clone() };
+        segment.write_header().inspect_err(|error| {
             tracing::error!(
                 segment = segment.name,
                 %error,
@@ -193,15 +194,6 @@ impl SegmentPreparer {
             self.delete(&segment);
         })?;
         Ok(segment)
-    }
-
-    fn write_header(&self, segment: &Segment) -> io::Result<()> {
-        let header = SegmentHeader {
-            log: self.log,
-            generation: segment.generation,
-            bytes: segment.file.bytes(),
-        };
-        segment.file.write_durable(header.encode(self.shared.config.level.get()).as_ref(), 0)
     }
 
     fn delete(&self, segment: &Segment) {

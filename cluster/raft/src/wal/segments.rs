@@ -8,10 +8,12 @@
 //! nothing else holds its `Arc`.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::DiskFile;
+use super::format::{Layout, SegmentHeader};
 use super::interface::WalConfig;
 
 /// Room for entries in the existing segments.
@@ -31,12 +33,28 @@ impl Room {
 }
 
 /// One use of one segment file.
+#[derive(Clone)]
 pub(super) struct Segment {
+    /// Random number of the log.
+    pub(super) log: u64,
     /// Number of this use; unique and growing.
     pub(super) generation: u64,
+    pub(super) layout: Layout,
     /// File name.
     pub(super) name: String,
     pub(super) file: Arc<dyn DiskFile>,
+}
+
+impl Segment {
+    pub(super) fn header(&self) -> SegmentHeader {
+        let Segment { log, generation, layout, .. } = *self;
+        SegmentHeader { log, generation, bytes: self.file.bytes(), layout }
+    }
+
+    /// Writes the header durably. Blocks.
+    pub(super) fn write_header(&self) -> io::Result<()> {
+        self.file.write_durable(self.header().encode().as_ref(), 0)
+    }
 }
 
 /// What the preparer does next.

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::admission::Admission;
 use super::cache::{Line, TailCache};
 use super::entry::WalEntry;
-use super::format::{Record, entry_length};
+use super::format::{Layout, Record, entry_length};
 use super::group_log::{DroppedEntries, EntryCell, Group, Location, cost};
 use super::interface::{WalConfig, WalDone};
 use super::metrics::Metrics;
@@ -33,6 +33,8 @@ use crate::vocabulary::GroupId;
 /// State shared by the handles, the committer and the preparer.
 pub(super) struct Shared {
     pub(super) config: WalConfig,
+    /// See [`Disk::sector`](super::disk::Disk::sector).
+    pub(super) sector: usize,
     pub(super) metrics: Metrics,
     state: Mutex<State>,
     /// Notified when there may be something to write.
@@ -55,22 +57,28 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(config: WalConfig, metrics: Metrics, state: State) -> Shared {
+    pub(super) fn new(config: WalConfig, sector: usize, metrics: Metrics, state: State) -> Shared {
         Shared {
             config,
+            sector,
             metrics,
             state: Mutex::new(state),
             work: Notify::new(),
             blob: Notify::new(),
             segment_work: Condvar::new(),
             spare: AtomicBool::new(true),
-            admission: Arc::default(),
+            admission: Arc::new(Admission::new(sector as u64)),
             short_since: Mutex::default(),
             poisoned: AtomicBool::new(false),
             sequence: AtomicU64::default(),
             failed: tokio::sync::watch::Sender::new(None),
             blob_store: OnceLock::new(),
         }
+    }
+
+    /// The layout in which batches should be written now.
+    pub(super) fn layout(&self) -> Layout {
+        Layout::at(self.config.level.get(), self.sector)
     }
 
     /// A panic under the lock leaves no half-made change, so the log continues after one.
@@ -463,6 +471,7 @@ mod tests {
     use super::*;
     use crate::wal::disk::DiskFile;
     use crate::wal::disk_headroom::LogSpaceNeeds;
+    use crate::wal::format::SECTOR;
     use crate::wal::segments::SegmentWork;
 
     /// A segment file of this length.
@@ -482,14 +491,18 @@ mod tests {
         }
     }
 
+    fn segment(generation: u64) -> Arc<Segment> {
+        let file = Arc::new(Length(1 << 20));
+        Arc::new(Segment { log: 1, generation, layout: Layout::FIRST, name: String::new(), file })
+    }
+
     #[test]
     fn a_segment_that_is_being_made_is_no_shortage() {
         let mut segments = Segments::default();
-        let (name, file) = (String::new(), Arc::new(Length(1 << 20)));
-        segments.live.push_back(Arc::new(Segment { generation: 1, name, file }));
+        segments.live.push_back(segment(1));
         let config = WalConfig { retry: Duration::ZERO, ..WalConfig::default() };
         let state = State::new(HashMap::new(), segments, 0);
-        let shared = Shared::new(config, Metrics::new(&mut Registry::default()), state);
+        let shared = Shared::new(config, SECTOR, Metrics::new(&mut Registry::default()), state);
         shared.note_spare(&shared.lock());
         assert!(!shared.spare.load(Ordering::Relaxed), "nothing is left of the only segment");
         assert!(shared.short_since.lock().is_none(), "the next one may be under way");
@@ -504,8 +517,7 @@ mod tests {
     fn a_log_as_long_as_it_may_be_is_late_and_not_full() {
         let mut segments = Segments::default();
         for generation in 1..=2 {
-            let (name, file) = (String::new(), Arc::new(Length(1 << 20)));
-            segments.live.push_back(Arc::new(Segment { generation, name, file }));
+            segments.live.push_back(segment(generation));
         }
         let config = WalConfig {
             segment_bytes: 1 << 20,
@@ -515,7 +527,8 @@ mod tests {
             ..WalConfig::default()
         };
         let state = State::new(HashMap::new(), segments, 0);
-        let shared = Arc::new(Shared::new(config, Metrics::new(&mut Registry::default()), state));
+        let shared =
+            Arc::new(Shared::new(config, SECTOR, Metrics::new(&mut Registry::default()), state));
         let room = LogSpaceNeeds(shared.clone());
 
         assert!(matches!(shared.lock().segments.next_work(&shared.config), SegmentWork::Wait(_)));

@@ -25,7 +25,7 @@ pub(crate) fn direct(config: &mut RaftConfig) {
 }
 
 /// Writes "direct" until that takes a reserved id. Returns the leader's index.
-fn open_reservation(nodes: &[impl Borrow<Node>]) -> usize {
+pub(crate) fn open_reservation(nodes: &[impl Borrow<Node>]) -> usize {
     until("an entry passes by the core", || {
         let at = leader(nodes);
         let (leading, filled) = (nodes[at].borrow(), nodes[at].borrow().count("entries_filled"));

@@ -1,6 +1,7 @@
 //! Replication as a whole: real hosts, real sockets, real logs on disk.
 
 mod batching;
+mod damaged_log;
 mod direct;
 mod full_log;
 mod machine;

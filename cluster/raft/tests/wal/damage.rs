@@ -1,10 +1,13 @@
 //! Damage to the bytes of a log. A torn tail is cut off; anything else is reported and never cut
 //! off.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use spline_raft::wal::WalError;
 use spline_raft::wal::format::{BatchHeader, SEGMENT_HEADER};
-use spline_raft::{GroupId, LogCommand};
+use spline_raft::{GroupId, LogCommand, WalConfig};
+use spline_types::{ClusterLevel, Level};
 
 use crate::model::{Model, Step, append_durably, entry};
 use crate::sim::{Image, SimDisk, config, empty_log, open};
@@ -19,7 +22,12 @@ struct Sample {
 }
 
 fn sample() -> Sample {
-    let (disk, wal) = empty_log();
+    sample_with(config())
+}
+
+fn sample_with(config: WalConfig) -> Sample {
+    let disk = SimDisk::new(Image::new());
+    let (wal, _) = open(&disk, config).unwrap();
     let mut models = vec![Model::default()];
     for round in 0..4u64 {
         let mut model = models.last().unwrap().clone();
@@ -28,6 +36,7 @@ fn sample() -> Sample {
         append_durably(&wal, GroupId(1), entry);
         models.push(model);
     }
+    disk.settle();
     let crashed = disk.image();
     wal.close();
     Sample { crashed, closed: disk.image(), models }
@@ -37,7 +46,7 @@ fn sample() -> Sample {
 fn batches(image: &Image) -> (String, Vec<(usize, usize)>) {
     let found = image.iter().map(|(name, bytes)| {
         let (mut at, mut found) = (SEGMENT_HEADER, Vec::new());
-        while let Some(batch) = BatchHeader::decode(&bytes[at..]) {
+        while let Some(batch) = BatchHeader::find(bytes, at) {
             found.push((at, batch.length as usize));
             at += batch.length as usize;
         }
@@ -124,11 +133,99 @@ fn a_flipped_bit_of_the_segment_header_is_reported() {
 fn after_a_clean_close_damage_to_the_last_records_is_reported_too() {
     let Sample { closed, models, .. } = sample();
     let (name, batches) = batches(&closed);
-    assert_eq!(batches.len(), 5);
     assert_eq!(recover(closed.clone()).unwrap(), models[4]);
     let mut image = closed;
     image.get_mut(&name).unwrap()[batches[3].0 + 90] ^= 4;
     assert!(matches!(recover(image), Err(WalError::Corrupt { .. })));
+}
+
+#[test]
+fn an_idle_log_is_sealed_so_that_no_bad_sector_can_cut_off_its_last_records() {
+    let disk = SimDisk::new(Image::new());
+    let sealing = WalConfig { seal_after: Some(Duration::from_millis(1)), ..config() };
+    let (wal, _) = open(&disk, sealing).unwrap();
+    append_durably(&wal, GroupId(1), entry(0, 100, 1));
+    while batches(&disk.image()).1.len() < 3 {
+        std::thread::yield_now();
+    }
+
+    let mut image = disk.image();
+    let (name, _) = batches(&image);
+    image.get_mut(&name).unwrap()[SEGMENT_HEADER..][..4096].fill(0x5a);
+    assert!(matches!(recover(image), Err(WalError::Corrupt { .. })));
+}
+
+#[test]
+fn an_unreadable_sector_is_reported_only_where_a_batch_may_be() {
+    let Sample { crashed, models, .. } = sample();
+    let (used, batches) = batches(&crashed);
+    let end = batches[3].0 + batches[3].1;
+    let next = "segment-00000001.wal";
+    assert_eq!((used.as_str(), crashed.len()), ("segment-00000000.wal", 3));
+
+    for (name, bytes) in &crashed {
+        for start in (0..bytes.len()).step_by(512) {
+            let disk = SimDisk::new(crashed.clone());
+            disk.make_unreadable(name, start..start + 512);
+            let may_matter = if *name == used {
+                start == 0 || (SEGMENT_HEADER..=end).contains(&start)
+            } else {
+                name == next && start == SEGMENT_HEADER
+            };
+
+            match open(&disk, config()) {
+                Ok((wal, recovered)) => {
+                    assert!(!may_matter, "{name} at {start}");
+                    assert_eq!(Model::of(&wal, &recovered), models[4]);
+                }
+                Err(WalError::Corrupt { .. }) => assert!(may_matter, "{name} at {start}"),
+                Err(other) => panic!("{name} at {start}: {other}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lost_or_misdirected_header_of_the_last_segment_is_reported() {
+    let (disk, wal) = empty_log();
+    let header_of = |image: &Image, name: &str| image[name][..SEGMENT_HEADER].to_vec();
+    let first = "segment-00000000.wal";
+    append_durably(&wal, GroupId(1), entry(0, 900, 1));
+    let stale = header_of(&disk.image(), first);
+
+    // Until the first file is used for the second time.
+    let generation =
+        |image: &Image| BatchHeader::find(&image[first], SEGMENT_HEADER).unwrap().generation;
+    for index in 1.. {
+        append_durably(&wal, GroupId(1), entry(index, 900, 1));
+        if generation(&disk.image()) > 1 {
+            break;
+        }
+        wal.purge(GroupId(1), index, Bytes::new());
+    }
+
+    let image = disk.image();
+    let misdirected = header_of(&image, "segment-00000001.wal");
+    for header in [stale, misdirected] {
+        let mut image = image.clone();
+        image.get_mut(first).unwrap()[..SEGMENT_HEADER].copy_from_slice(&header);
+        assert!(matches!(recover(image), Err(WalError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn an_unreadable_sector_costs_a_running_log_only_its_own_records() {
+    let disk = SimDisk::new(Image::new());
+    let (wal, _) = open(&disk, WalConfig { cache_bytes: 0, ..config() }).unwrap();
+    for (group, index) in [(1, 0), (2, 0), (1, 1)] {
+        append_durably(&wal, GroupId(group), entry(index, 100, 1));
+    }
+    let (name, batches) = batches(&disk.image());
+    disk.make_unreadable(&name, batches[1].0..batches[2].0);
+
+    let error = wal.read(GroupId(2), 0..1, u64::MAX).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
+    assert_eq!(wal.read(GroupId(1), 0..2, u64::MAX).unwrap(), [entry(0, 100, 1), entry(1, 100, 1)]);
 }
 
 #[test]
@@ -142,7 +239,7 @@ fn a_missing_segment_inside_is_reported() {
     let last = batches(&image).0;
     let used: Vec<_> = image
         .iter()
-        .filter(|(_, bytes)| BatchHeader::decode(&bytes[SEGMENT_HEADER..]).is_some())
+        .filter(|(_, bytes)| BatchHeader::find(bytes, SEGMENT_HEADER).is_some())
         .map(|(name, _)| name.clone())
         .collect();
     assert!(used.len() > 4, "{last}");
@@ -177,7 +274,8 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
     let disk = SimDisk::new(crashed);
     let (wal, _) = open(&disk, config()).unwrap();
     let foreign = {
-        let other = sample().crashed;
+        let level = ClusterLevel::new(Level::SPACE);
+        let other = sample_with(WalConfig { level, ..config() }).crashed;
         let (name, found) = batches(&other);
         Bytes::from(other[&name][found[0].0..found[0].0 + 512].repeat(6))
     };
@@ -194,7 +292,7 @@ fn payload_that_looks_like_a_batch_is_only_payload() {
     let mut image = disk.image();
     let start = found[3].0 + found[3].1;
     let file = image.get_mut(&name).unwrap();
-    assert!(BatchHeader::decode(&file[start + 512..]).is_some(), "the forgery is a whole batch");
+    assert!(BatchHeader::find(file, start + 512).is_some(), "the forgery is a whole batch");
     file[start] ^= 1;
     assert_eq!(recover(image).unwrap(), models[4]);
 }

@@ -183,7 +183,7 @@ fn the_last_handle_may_die_on_the_committing_thread() {
 
 #[test]
 fn a_real_directory_in_every_write_mode() {
-    for mode in [None, Some(WriteMode::Buffered), Some(WriteMode::Direct)] {
+    for mode in [None, Some(WriteMode::Buffered), Some(WriteMode::Direct { sector: 4096 })] {
         let dir = tempfile::tempdir().unwrap();
         let config =
             WalConfig { segment_bytes: 1 << 20, limit_bytes: 4 << 20, ..WalConfig::default() };

@@ -5,11 +5,11 @@ use crate::sim::{Image, SimDisk, config, open};
 use bytes::Bytes;
 use spline_disk::AlignedBuffer;
 use spline_raft::wal::format::{
-    BatchHeader, NUMBER_MAX, Record, SEGMENT_HEADER, SegmentHeader, finish_batch, start_batch,
+    BatchHeader, Checksum, Layout, NUMBER_MAX, Record, SEGMENT_HEADER, SegmentHeader, finish_batch,
+    start_batch,
 };
 use spline_raft::wal::{WalEntry, WalError};
 use spline_raft::{GroupId, LogCommand};
-use spline_types::Level;
 
 const LOG: u64 = 7;
 
@@ -20,13 +20,14 @@ fn segment(generation: u64, batches: &[(BatchHeader, Record)]) -> Vec<u8> {
 
 fn segment_of(log: u64, generation: u64, batches: &[(BatchHeader, Record)]) -> Vec<u8> {
     let bytes = config().segment_bytes;
-    let mut file = SegmentHeader { log, generation, bytes }.encode(Level::NAMED).as_ref().to_vec();
+    let mut file =
+        SegmentHeader { log, generation, bytes, layout: Layout::FIRST }.encode().as_ref().to_vec();
     assert_eq!(file.len(), SEGMENT_HEADER);
     for (header, record) in batches {
         let mut buffer = AlignedBuffer::default();
         start_batch(&mut buffer);
-        record.encode(GroupId(1), &mut buffer);
-        finish_batch(&mut buffer, *header);
+        record.encode(GroupId(1), &mut buffer, Checksum::Crc32c);
+        finish_batch(&mut buffer, *header, Checksum::Crc32c);
         file.extend_from_slice(buffer.as_ref());
     }
     file.resize(bytes as usize, 0);
@@ -90,8 +91,13 @@ fn batches_that_only_an_empty_segment_says_are_of_another_log() {
     let empty = segment_of(LOG + 1, 1, &[]);
     is_refused(vec![empty, foreign.clone()]);
     // A file of a different size than configured would be deleted at once.
-    let small = SegmentHeader { log: LOG + 1, generation: 1, bytes: SEGMENT_HEADER as u64 }
-        .encode(Level::NAMED);
+    let small = SegmentHeader {
+        log: LOG + 1,
+        generation: 1,
+        bytes: SEGMENT_HEADER as u64,
+        layout: Layout::FIRST,
+    }
+    .encode();
     is_refused(vec![small.as_ref().to_vec(), foreign]);
 }
 

@@ -8,7 +8,8 @@ use std::io;
 use bytes::Bytes;
 use proptest::prelude::*;
 use spline_raft::wal::{RecoveredLogs, Wal, WalDone, WalEntry};
-use spline_raft::{GroupId, LogCommand};
+use spline_raft::{GroupId, LogCommand, WalConfig};
+use spline_types::{ClusterLevel, Level};
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -278,14 +279,15 @@ impl LogRun {
     }
 }
 
-/// Runs one log on the image and returns what the disk has at the end.
+/// Runs one log on the disk and returns what the disk has at the end.
 fn live(
-    image: Image,
+    disk: SimDisk,
+    level: Level,
     model: &mut Model,
     random_ops: &[RandomOp],
     cut: Option<(u64, u64)>,
 ) -> Image {
-    let disk = SimDisk::new(image);
+    let config = || WalConfig { level: ClusterLevel::new(level), ..config() };
     let (wal, recovered) = open_with_blobs(&disk, config()).expect("a crash is no corruption");
     assert_eq!(Model::of(&wal, &recovered), *model);
 
@@ -328,13 +330,16 @@ proptest! {
             (
                 prop::collection::vec(random_op(), 1..120),
                 prop::option::of((0..60u64, any::<u64>())),
+                prop::sample::select(vec![512, 4096]),
             ),
             1..4,
         ),
+        old_lives in 0..3usize,
     ) {
         let (mut image, mut model) = (Image::new(), Model::default());
-        for (random_ops, cut) in &lives {
-            image = live(image, &mut model, random_ops, *cut);
+        for (at, (random_ops, cut, sector)) in lives.iter().enumerate() {
+            let level = if at < old_lives { Level::SPACE } else { Level::SEEDED_CHECKSUMS };
+            image = live(SimDisk::with_sector(image, *sector), level, &mut model, random_ops, *cut);
         }
     }
 }

@@ -1,14 +1,17 @@
-//! A disk in memory that can lose power in the middle of a write, run full, and fail.
+//! A disk in memory that can lose power in the middle of a write, run full, have bad sectors, and
+//! fail.
 
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use spline_raft::WalConfig;
 use spline_raft::wal::disk::{Disk, DiskFile};
 use spline_raft::wal::{RecoveredLogs, Wal, WalError};
+use spline_types::{ClusterLevel, Level};
 
 const HEADER_BYTES: usize = 4096;
 
@@ -23,8 +26,16 @@ pub(crate) fn config() -> WalConfig {
         queue_bytes: 64 << 20,
         batch_bytes: 8 << 10,
         retry: std::time::Duration::from_millis(5),
+        seal_after: None,
+        level: ClusterLevel::new(Level::SEEDED_CHECKSUMS),
         ..WalConfig::default()
     }
+}
+
+/// As [`config`], in a cluster of this level, with room for some batches of large sectors.
+pub(crate) fn config_at(level: Level) -> WalConfig {
+    let level = ClusterLevel::new(level);
+    WalConfig { level, segment_bytes: 64 << 10, limit_bytes: 256 << 10, ..config() }
 }
 
 pub(crate) fn open(disk: &SimDisk, config: WalConfig) -> Result<(Wal, RecoveredLogs), WalError> {
@@ -53,6 +64,10 @@ struct Power {
     fail_next_write: bool,
     /// The files whose header is only in a cache.
     unsynced_headers: BTreeSet<String>,
+    /// Bytes of a sector.
+    sector: usize,
+    /// Bytes of a file that cannot be read until they are written.
+    bad: Option<(String, Range<usize>)>,
 }
 
 #[derive(Clone)]
@@ -60,7 +75,16 @@ pub(crate) struct SimDisk(Arc<Mutex<Power>>);
 
 impl SimDisk {
     pub(crate) fn new(image: Image) -> SimDisk {
-        SimDisk(Arc::new(Mutex::new(Power { image, room: usize::MAX, ..Power::default() })))
+        SimDisk::with_sector(image, 512)
+    }
+
+    /// A disk that refuses reads and writes of less than `sector` bytes.
+    pub(crate) fn with_sector(image: Image, sector: usize) -> SimDisk {
+        SimDisk(Arc::new(Mutex::new(Power { image, sector, room: usize::MAX, ..Power::default() })))
+    }
+
+    pub(crate) fn make_unreadable(&self, name: &str, bytes: Range<usize>) {
+        self.0.lock().bad = Some((name.to_owned(), bytes));
     }
 
     /// What a power cut would leave.
@@ -136,6 +160,14 @@ fn no_power() -> io::Error {
 }
 
 impl Power {
+    /// Checks the alignment of an access, and returns whether it meets the bad sectors.
+    fn meets_bad(&self, name: &str, offset: u64, length: usize) -> bool {
+        let start = offset as usize;
+        assert!(start.is_multiple_of(self.sector) && length.is_multiple_of(self.sector));
+        let meets = |bad: &Range<usize>| bad.start < start + length && start < bad.end;
+        self.bad.as_ref().is_some_and(|(file, bad)| file == name && meets(bad))
+    }
+
     /// Counts a durable operation. Returns `Some(mask)` if the power fails during it.
     fn step(&mut self) -> io::Result<Option<u64>> {
         if self.off {
@@ -156,6 +188,10 @@ impl Power {
 }
 
 impl Disk for SimDisk {
+    fn sector(&self) -> usize {
+        self.0.lock().sector
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.0.lock().image.keys().cloned().collect())
     }
@@ -207,6 +243,9 @@ impl DiskFile for SimFile {
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let power = self.disk.0.lock();
+        if power.meets_bad(&self.name, offset, buffer.len()) {
+            return Err(nix::errno::Errno::EIO.into());
+        }
         let file = power.image.get(&self.name).ok_or(io::ErrorKind::NotFound)?;
         let part = file
             .get(offset as usize..offset as usize + buffer.len())
@@ -217,8 +256,10 @@ impl DiskFile for SimFile {
 
     fn write_durable(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         assert!(bytes.as_ptr().addr().is_multiple_of(4096));
-        assert!(bytes.len().is_multiple_of(512) && offset.is_multiple_of(512));
         let mut power = self.disk.0.lock();
+        if power.meets_bad(&self.name, offset, bytes.len()) {
+            power.bad = None;
+        }
         let torn = power.step()?;
         if std::mem::take(&mut power.fail_next_write) {
             return Err(io::Error::other("medium error"));

@@ -66,7 +66,12 @@ impl Disk for Memory {
         Ok(self.file(name, bytes))
     }
 
-    fn create(&self, name: &str, bytes: u64, _: &dyn Fn() -> bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(
+        &self,
+        name: &str,
+        bytes: u64,
+        _: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let old = self.lock().change().insert(name.to_owned(), vec![0; bytes as usize]);
         assert!(old.is_none(), "created over an old file: {name}");
         Ok(self.file(name, bytes))

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use spline_disk::AlignedBuffer;
 use spline_raft::wal::WalEntry;
 use spline_raft::wal::format::{
-    BATCH_HEADER, BatchHeader, NUMBER_MAX, Record, SECTOR, SEGMENT_HEADER, SegmentHeader,
+    BATCH_HEADER, BatchHeader, Layout, NUMBER_MAX, Record, SECTOR, SEGMENT_HEADER, SegmentHeader,
     finish_batch, start_batch,
 };
 use spline_raft::{GroupId, LogCommand};
@@ -51,8 +51,7 @@ impl Input<'_> {
 /// A segment under construction.
 struct Segment {
     bytes: Vec<u8>,
-    log: u64,
-    generation: u64,
+    header: SegmentHeader,
     end: usize,
 }
 
@@ -104,11 +103,13 @@ fn segment(input: &mut Input<'_>, place: u64) -> Segment {
     let generation = if kind & 2 == 0 { place } else { input.number() };
     let announced = if kind & 4 == 0 { SEGMENT_BYTES } else { input.number() };
     let mut bytes = vec![0; SEGMENT_BYTES as usize];
+    let level = if kind & 16 == 0 { Level::NAMED } else { Level::SEEDED_CHECKSUMS };
+    let layout = Layout::at(level, SECTOR);
+    let header = SegmentHeader { log, generation, bytes: announced, layout };
     if kind & 8 == 0 {
-        let header = SegmentHeader { log, generation, bytes: announced }.encode(Level::NAMED);
-        bytes[..SEGMENT_HEADER].copy_from_slice(header.as_ref());
+        bytes[..SEGMENT_HEADER].copy_from_slice(header.encode().as_ref());
     }
-    Segment { bytes, log, generation, end: SEGMENT_HEADER }
+    Segment { bytes, header, end: SEGMENT_HEADER }
 }
 
 /// Writes a batch. Its number follows the previous one, unless the input says otherwise. With
@@ -118,8 +119,8 @@ fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: 
     let mut header = BatchHeader {
         length: 0,
         records: u32::from(kind >> 5),
-        log: segment.log,
-        generation: segment.generation,
+        log: segment.header.log,
+        generation: segment.header.generation,
         sequence: *sequence,
         oldest: u64::from(kind >> 3 & 3),
     };
@@ -132,6 +133,7 @@ fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: 
         _ => {}
     }
 
+    let checksum = segment.header.checksum_at(segment.end as u64);
     let mut buffer = AlignedBuffer::default();
     start_batch(&mut buffer);
     if raw {
@@ -139,13 +141,13 @@ fn batch(input: &mut Input<'_>, segment: &mut Segment, sequence: &mut u64, raw: 
         buffer.extend(&input.some(count));
     } else {
         for _ in 0..header.records.min(8) {
-            record(input).encode(GroupId(u32::from(input.byte() % 3)), &mut buffer);
+            record(input).encode(GroupId(u32::from(input.byte() % 3)), &mut buffer, checksum);
         }
     }
     debug_assert!(buffer.as_ref().len() >= BATCH_HEADER);
 
     *sequence = header.sequence.wrapping_add(1);
-    finish_batch(&mut buffer, header);
+    finish_batch(&mut buffer, header, checksum);
     put(segment, buffer.as_ref());
 }
 
