@@ -237,6 +237,7 @@ impl Chunkserver {
             address: advertise,
             zone: config.zone,
             class: config.class,
+            device: control::disk_class::device_of(&config.data_dir).unwrap_or_default(),
             data_dir: config.data_dir,
             copysets: Arc::clone(&copysets),
             metrics,

@@ -1,15 +1,20 @@
-//! What heartbeats say about erasure coding, to and from its messages.
+//! What heartbeats say about erasure coding and damage, to and from its messages.
 
 use crate::mds as pb;
 use spline_types::coding::{
-    CodingOrder, CodingOrders, CodingReport, HeldShard, ShardAssignment, ShardChange, ShardId,
-    ShardTable,
+    CodingOrder, CodingOrders, CodingReport, HeldShard, SHARDS, ShardAssignment, ShardCensus,
+    ShardChange, ShardId, ShardTable,
 };
+use spline_types::damage::{Damage, Unreadable};
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
 use std::time::Duration;
 
 fn list<A, B: From<A>>(all: impl IntoIterator<Item = A>) -> Vec<B> {
     all.into_iter().map(B::from).collect()
+}
+
+fn six(told: Vec<pb::ShardId>) -> Option<[ShardId; SHARDS]> {
+    list::<_, ShardId>(told).try_into().ok()
 }
 
 impl From<ShardId> for pb::ShardId {
@@ -36,6 +41,58 @@ impl From<pb::HeldShard> for HeldShard {
     }
 }
 
+impl From<Damage> for pb::Damage {
+    fn from(damage: Damage) -> Self {
+        let unreadable = |it: &Unreadable| pb::Unreadable {
+            volume_id: it.volume.get(),
+            offset: it.offset,
+            bytes: it.bytes,
+            only_in_snapshots: it.only_in_snapshots,
+        };
+        let volumes = damage.volumes().iter().map(unreadable).collect();
+        Self { volumes, has_more: damage.has_more }
+    }
+}
+
+impl From<pb::Damage> for Damage {
+    fn from(told: pb::Damage) -> Self {
+        let unreadable = |it: pb::Unreadable| Unreadable {
+            volume: VolumeId::new(it.volume_id),
+            offset: it.offset,
+            bytes: it.bytes,
+            only_in_snapshots: it.only_in_snapshots,
+        };
+        let mut damage = Self::from_iter(told.volumes.into_iter().map(unreadable));
+        damage.has_more |= told.has_more;
+        damage
+    }
+}
+
+impl From<ShardCensus> for pb::ShardCensus {
+    fn from(census: ShardCensus) -> Self {
+        Self {
+            listed: list(census.listed),
+            version: census.table.version,
+            shards: list(census.table.iter()),
+            best: list(census.best.into_iter().flatten()),
+            lost_volumes: census.lost.into_iter().map(VolumeId::get).collect(),
+            doubted_volumes: census.doubted.into_iter().map(VolumeId::get).collect(),
+        }
+    }
+}
+
+impl From<pb::ShardCensus> for ShardCensus {
+    fn from(told: pb::ShardCensus) -> Self {
+        Self {
+            listed: list(told.listed),
+            table: ShardTable { version: told.version, shards: six(told.shards) },
+            best: six(told.best),
+            lost: told.lost_volumes.into_iter().map(VolumeId::new).collect(),
+            doubted: told.doubted_volumes.into_iter().map(VolumeId::new).collect(),
+        }
+    }
+}
+
 impl From<CodingReport> for pb::CodingReport {
     fn from(report: CodingReport) -> Self {
         Self {
@@ -49,15 +106,18 @@ impl From<CodingReport> for pb::CodingReport {
             damaged_stripes: report.damaged_stripes,
             trouble: report.trouble,
             unlisted: list(report.unlisted),
+            damage: (!report.damage.is_empty()).then(|| report.damage.into()),
+            waste_bytes: report.waste_bytes,
+            held_back_bytes: report.held_back_bytes,
+            held_back_by: report.held_back_by.into_iter().map(ChunkserverId::get).collect(),
         }
     }
 }
 
 impl From<pb::CodingReport> for CodingReport {
     fn from(told: pb::CodingReport) -> Self {
-        let shards = list::<_, ShardId>(told.shards).try_into().ok();
         Self {
-            table: ShardTable { version: told.version, shards },
+            table: ShardTable { version: told.version, shards: six(told.shards) },
             is_settled: told.settled,
             stripes: told.stripes,
             replica_bytes: told.replica_bytes,
@@ -66,6 +126,10 @@ impl From<pb::CodingReport> for CodingReport {
             damaged_stripes: told.damaged_stripes,
             trouble: told.trouble,
             unlisted: list(told.unlisted),
+            damage: told.damage.map(Into::into).unwrap_or_default(),
+            waste_bytes: told.waste_bytes,
+            held_back_bytes: told.held_back_bytes,
+            held_back_by: told.held_back_by.into_iter().map(ChunkserverId::new).collect(),
         }
     }
 }
@@ -76,6 +140,7 @@ impl From<CodingOrders> for pb::CodingOrders {
             version: it.version,
             targets: it.targets.map(|id| id.map_or(0, ChunkserverId::get)).into(),
             removes_all: it.removes_all,
+            adopted: list(it.adopted.into_iter().flatten()),
         };
         let order = |it: CodingOrder| pb::CodingOrder {
             copyset: it.copyset.get(),
@@ -85,6 +150,8 @@ impl From<CodingOrders> for pb::CodingOrders {
             lost: list(it.lost),
             starts: it.starts,
             change: it.change.map(change),
+            given_up: it.given_up.into_iter().map(ChunkserverId::get).collect(),
+            census: it.census.map(|shards| pb::ShardList { shards: list(shards) }),
         };
         let assignment = |it: ShardAssignment| pb::ShardAssignment {
             copyset: it.copyset.get(),
@@ -110,6 +177,7 @@ impl From<pb::CodingOrders> for CodingOrders {
                 it.targets.get(position).copied().filter(|id| *id > 0).map(ChunkserverId::new)
             }),
             removes_all: it.removes_all,
+            adopted: six(it.adopted),
         };
         let order = |it: pb::CodingOrder| CodingOrder {
             copyset: CopysetId::new(it.copyset),
@@ -119,6 +187,8 @@ impl From<pb::CodingOrders> for CodingOrders {
             lost: list(it.lost),
             starts: it.starts,
             change: it.change.map(change),
+            given_up: it.given_up.into_iter().map(ChunkserverId::new).collect(),
+            census: it.census.map(|told| list(told.shards)),
         };
         let assignment = |it: pb::ShardAssignment| ShardAssignment {
             copyset: CopysetId::new(it.copyset),

@@ -3,6 +3,7 @@
 //!
 //! Must never know: stripes, which only a copyset has. `docs/internals/coding.md` explains both.
 
+use crate::damage::Damage;
 use crate::{ChunkserverId, CopysetId, VolumeId};
 use std::fmt;
 use std::time::Duration;
@@ -38,7 +39,8 @@ impl fmt::Display for ShardId {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ShardTable {
-    /// That of the last change. No shard with this number or a lower one ever joins the table.
+    /// That of the last change. Only a salvage lets a shard with this number or a lower one join
+    /// the table.
     pub version: u32,
     /// `None` while the copyset has no use for shards.
     pub shards: Option<[ShardId; SHARDS]>,
@@ -56,6 +58,10 @@ impl ShardTable {
         let version = Some(change.version).filter(|version| *version > self.version)?;
         if change.removes_all {
             return Some(Self { version, shards: None });
+        }
+
+        if change.adopted.is_some() {
+            return Some(Self { version, shards: change.adopted });
         }
 
         let mut next = Vec::<ShardId>::new();
@@ -95,6 +101,10 @@ pub struct ShardChange {
     pub targets: [Option<ChunkserverId>; SHARDS],
     /// The copyset gives up its shards, if it has no stripes.
     pub removes_all: bool,
+    /// The copyset goes on with these shards, which exist already. Only a salvage orders that, from
+    /// level 8 on.
+    #[cfg_attr(feature = "serde", serde(default, skip_serializing_if = "Option::is_none"))]
+    pub adopted: Option<[ShardId; SHARDS]>,
 }
 
 impl ShardChange {
@@ -122,6 +132,11 @@ pub struct CodingOrder {
     pub starts: u64,
     /// The change of its shards that is under way.
     pub change: Option<ShardChange>,
+    /// Members that an operator has given up. Their logs keep no fragment from being deleted.
+    pub given_up: Vec<ChunkserverId>,
+    /// Set while a salvage may be needed: all shards of the copyset on running disks, sorted. Each
+    /// replica answers with a [`ShardCensus`].
+    pub census: Option<Vec<ShardId>>,
 }
 
 /// A shard that a chunkserver should hold.
@@ -195,6 +210,30 @@ pub struct CodingReport {
     pub trouble: String,
     /// Shards that have not answered a sweep in its term. `incomplete` says nothing about them.
     pub unlisted: Vec<ShardId>,
+    /// The coded blocks that a map names, and that cannot be decoded.
+    pub damage: Damage,
+    /// The bytes of all shards together that hold blocks of its stripes which no map names.
+    pub waste_bytes: u64,
+    /// The bytes of all shards together whose deletion waits for the members `held_back_by`.
+    pub held_back_bytes: u64,
+    /// The members that lack the entries after which those bytes may be deleted.
+    pub held_back_by: Vec<ChunkserverId>,
+}
+
+/// What a replica could read if it went on alone, with its whole log. It has compared its stripes
+/// with the fragments of the shards that [`CodingOrder::census`] names.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ShardCensus {
+    /// The shards that it has listed.
+    pub listed: Vec<ShardId>,
+    /// The table at the end of its log.
+    pub table: ShardTable,
+    /// That table's shards, each replaced by a listed one that has more of its fragments.
+    pub best: Option<[ShardId; SHARDS]>,
+    /// The volumes with a stripe of which `best` has too few fragments, sorted.
+    pub lost: Vec<VolumeId>,
+    /// Other volumes with such a stripe, which the rest of its log may have replaced, sorted.
+    pub doubted: Vec<VolumeId>,
 }
 
 #[cfg(test)]
@@ -203,7 +242,7 @@ mod tests {
 
     fn change(version: u32, targets: [u32; SHARDS]) -> ShardChange {
         let targets = targets.map(|id| (id > 0).then_some(ChunkserverId::new(id)));
-        ShardChange { version, targets, removes_all: false }
+        ShardChange { version, targets, ..ShardChange::default() }
     }
 
     fn names(table: Option<ShardTable>) -> String {
@@ -223,6 +262,10 @@ mod tests {
         assert_eq!(names(table.after(&change(3, [6, 0, 0, 0, 0, 0]))), "1.2 2.2 3.2 4.2 5.2 6.2 3");
         let removal = ShardChange { removes_all: true, ..change(3, [0; SHARDS]) };
         assert_eq!(names(table.after(&removal)), "3");
+
+        let adopted = table.after(&change(3, [7, 0, 0, 0, 0, 0])).and_then(|it| it.shards);
+        let adoption = ShardChange { adopted, ..change(5, [0; SHARDS]) };
+        assert_eq!(names(none.after(&adoption)), "7.3 2.2 3.2 4.2 5.2 6.2 5");
 
         let shard = |id, number| ShardId { chunkserver: ChunkserverId::new(id), number };
         let passed = [shard(1, 1), shard(1, 2), shard(7, 2), shard(7, 3)];

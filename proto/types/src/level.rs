@@ -255,7 +255,10 @@ mod tests {
             assert_eq!(known.ensure_known(), Ok(()));
         }
         let refused = Level::new(10).ensure_known().expect_err("newer");
-        assert!(refused.ends_with("level=10 known=0-8") && refused.contains("install"), "{refused}");
+        assert!(
+            refused.ends_with("level=10 known=0-8") && refused.contains("install"),
+            "{refused}"
+        );
         assert_eq!(Level::NAMED.ensure_enough_for(Level::FIRST), Ok(()));
         let refused = Level::FIRST.ensure_enough_for(Level::NAMED).expect_err("older");
         assert!(refused.ends_with("level=1 known=0") && refused.contains("install"), "{refused}");

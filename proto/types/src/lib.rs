@@ -11,6 +11,7 @@ mod change_bits;
 mod chunk;
 mod clone_bitmap;
 pub mod coding;
+pub mod damage;
 pub mod duration;
 mod fault;
 pub mod geometry;

@@ -54,6 +54,8 @@ pub(crate) struct Heartbeat {
     pub zone: String,
     /// The class of its disk; empty if that is unknown.
     pub class: String,
+    /// Names its disk among those of its host; empty if that is unknown.
+    pub device: String,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The replicas.
@@ -223,7 +225,10 @@ impl Heartbeat {
         }
         self.copysets.server().note_maps(maps);
 
-        let here = all.iter().map(|(id, copyset)| report_of(*id, copyset, orders));
+        let here = all.iter().map(|(id, copyset)| CopysetReport {
+            damage: self.scrub.damage_in(*id),
+            ..report_of(*id, copyset, orders)
+        });
         let absent = orders.absent.iter().map(|(id, (replica, status))| CopysetReport {
             id: *id,
             replica: *replica,
@@ -256,6 +261,7 @@ impl Heartbeat {
             address: self.address.to_string(),
             zone: self.zone.clone(),
             class: self.class.clone(),
+            device: self.device.clone(),
             digests: orders.digests,
             is_first: !process.was_answered,
             running,

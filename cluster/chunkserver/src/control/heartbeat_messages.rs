@@ -9,7 +9,8 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
-use spline_types::coding::{CodingOrders, CodingReport, HeldShard};
+use spline_types::coding::{CodingOrders, CodingReport, HeldShard, ShardCensus};
+use spline_types::damage::Damage;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
 use spline_types::{LogPosition, TenantId};
@@ -33,6 +34,8 @@ pub(crate) struct Report {
     pub zone: String,
     /// The class of its disk; empty if that is unknown.
     pub class: String,
+    /// Names its disk among those of its host; empty if that is unknown.
+    pub device: String,
     /// Bytes that chunks may take.
     pub capacity: u64,
     /// Bytes that they take now.
@@ -124,6 +127,10 @@ pub(crate) struct CopysetReport {
     pub coding: Option<CodingReport>,
     /// It has yet to apply or to count committed entries, which `usage` and `coding` may lack.
     pub is_behind: bool,
+    /// The blocks in its slots that no peer could repair. Any replica reports this and the next.
+    pub damage: Damage,
+    /// Its answer to the order for a census.
+    pub census: Option<ShardCensus>,
 }
 
 /// What the metadata server orders in its answer.

@@ -30,6 +30,7 @@ use comparison::{bytes_differ, checksums_differ};
 use findings::Findings;
 use spline_raft::{NodeId, Role};
 use spline_types::coding::SHARDS;
+use spline_types::damage::Damage;
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{CopysetId, VolumeId};
 use std::collections::HashMap;
@@ -183,6 +184,11 @@ impl Scrub {
         // In this order, a check that has ended comes with all its findings.
         let progress = *self.lock();
         Progress { unsound: self.findings().sum(), ..progress }
+    }
+
+    /// Returns the blocks in the slots of a replica that no peer could repair.
+    pub(crate) fn damage_in(&self, copyset: CopysetId) -> Damage {
+        self.findings().damage_in(copyset)
     }
 
     /// Checks until `stop`.

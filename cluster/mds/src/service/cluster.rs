@@ -128,6 +128,7 @@ async fn heartbeat(
         after_revision: if is_same_history { asked.revision } else { 0 },
         running: Duration::from_millis(asked.running_ms),
         unit: legible(asked.unit),
+        device: legible(asked.device),
         health: asked.health.map(health),
         newest_level: Level::new(asked.newest_level),
         lost_peers: asked.lost_peers.into_iter().map(ChunkserverId::new).collect(),
@@ -366,6 +367,8 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         }),
         awaiting_snapshot: ids(report.awaiting_snapshot),
         copied: report.copied_bytes,
+        damage: report.damage.map(Into::into).unwrap_or_default(),
+        census: report.census.map(Into::into),
     }
 }
 

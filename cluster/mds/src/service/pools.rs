@@ -158,5 +158,6 @@ fn pool(space: Space) -> pb::Pool {
         saved_bytes: space.saved,
         full_in_seconds: space.full_in.map(|time| time.as_secs()),
         warnings: warnings.map(super::cluster::warning).collect(),
+        ..Default::default()
     }
 }

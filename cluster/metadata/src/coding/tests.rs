@@ -24,7 +24,7 @@ fn cluster(level: Level) -> MetaState {
 
 fn change(version: u32, targets: [u32; SHARDS]) -> ShardChange {
     let targets = targets.map(|id| (id > 0).then_some(ChunkserverId::new(id)));
-    ShardChange { version, targets, removes_all: false }
+    ShardChange { version, targets, ..ShardChange::default() }
 }
 
 fn first_table() -> ShardTable {

@@ -15,7 +15,7 @@ fn order(version: u32, targets: [u32; SHARDS]) -> ShardChange {
     ShardChange {
         version,
         targets: targets.map(|raw| (raw > 0).then_some(id(raw))),
-        removes_all: false,
+        ..ShardChange::default()
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::HealthReport;
 use spline_types::LogPosition;
-use spline_types::coding::{CodingReport, HeldShard};
+use spline_types::coding::{CodingReport, HeldShard, ShardCensus};
+use spline_types::damage::Damage;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
@@ -43,6 +44,8 @@ pub struct Heartbeat {
     pub running: Duration,
     /// Its systemd unit, if it has told one.
     pub unit: String,
+    /// Names its disk among those of its host; empty if that is unknown.
+    pub device: String,
     /// Its disk and network; `None` for an older build.
     pub health: Option<HealthReport>,
 }
@@ -158,4 +161,8 @@ pub struct ReplicaReport {
     pub stopped: bool,
     /// The space of the transfer that it receives.
     pub transfer: TransferSpace,
+    /// The blocks in its slots that no peer could repair.
+    pub damage: Damage,
+    /// What it could read of its stripes if it went on alone.
+    pub census: Option<ShardCensus>,
 }

@@ -252,6 +252,7 @@ fn request_of(report: Report) -> pb::HeartbeatRequest {
         version: spline_process::VERSION.to_owned(),
         zone: report.zone,
         class: report.class,
+        device: report.device,
         lost_peers: report.lost_peers.into_iter().map(ChunkserverId::get).collect(),
         store_uuid: report.store_uuid,
         process: Some(process_of(report.process)),
@@ -336,6 +337,8 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
             })
             .collect(),
         coding: report.coding.map(Into::into),
+        damage: (!report.damage.is_empty()).then(|| report.damage.into()),
+        census: report.census.map(Into::into),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
         orders_done: report
             .orders_done

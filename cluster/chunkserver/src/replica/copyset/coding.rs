@@ -176,6 +176,7 @@ impl Copyset {
             damaged_stripes: state.damaged_stripes,
             trouble: state.trouble.clone(),
             unlisted: logged.table().iter().filter(|it| !state.listed.contains(it)).collect(),
+            ..CodingReport::default()
         })
     }
 

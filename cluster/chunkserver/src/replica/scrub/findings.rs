@@ -7,6 +7,8 @@
 use super::Progress;
 use crate::store::MapId;
 use spline_types::CopysetId;
+use spline_types::damage::{Damage, Unreadable};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The sum of the findings of a server.
@@ -56,6 +58,18 @@ impl Findings {
         self.damaged.retain(|(copyset, chunk), _| exists(*copyset, *chunk));
         self.differing.retain(|(copyset, chunk)| exists(*copyset, *chunk));
         self.is_complete |= is_full;
+    }
+
+    /// The damaged blocks of one replica, each at the offset of its chunk.
+    pub(super) fn damage_in(&self, copyset: CopysetId) -> Damage {
+        let own = self.damaged.iter().filter(|((id, _), _)| *id == copyset);
+        let unreadable = own.map(|((_, map), blocks)| Unreadable {
+            volume: map.chunk.volume,
+            offset: u64::from(map.chunk.index.get()) * u64::from(CHUNK_BYTES),
+            bytes: blocks * u64::from(CHUNK_BLOCK_BYTES),
+            only_in_snapshots: false,
+        });
+        unreadable.collect()
     }
 
     pub(super) fn sum(&self) -> FindingTotals {

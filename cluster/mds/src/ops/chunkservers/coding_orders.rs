@@ -11,7 +11,7 @@ use spline_types::coding::{
     CodingOrder, CodingOrders, DATA_FRAGMENTS, HeldShard, SHARDS, ShardAssignment, ShardId,
 };
 use spline_types::space::Fill;
-use spline_types::{ChunkserverId, CopysetId};
+use spline_types::{ChunkserverId, CopysetId, Level};
 use std::time::Instant;
 
 /// From this fill of a member's disk on, all data counts as cold. That is before the trash is
@@ -77,6 +77,10 @@ fn order(
     let is_gone = |id| state.chunkserver(id).is_none_or(|server| server.gone);
     lost.retain(|shard| is_gone(shard.chunkserver) || row.shards.written_off.contains(shard));
 
+    let mut given_up = Vec::from_iter(row.holders().map(|replica| replica.chunkserver()));
+    // An older build would salvage from such a member without a census.
+    given_up.retain(|id| is_gone(*id) && state.level() >= Level::BLOCK_REPAIR);
+
     let is_short =
         |fill: Fill| u128::from(fill.used) * 100 >= u128::from(fill.limit) * ALL_COLD_PERCENT;
     let fills = row.replicas.iter().filter_map(|it| topology.fill(it.chunkserver(), now));
@@ -90,5 +94,7 @@ fn order(
         starts: table.iter().map(|shard| topology.starts(shard.chunkserver)).sum(),
         change: row.shards.change,
         lost,
+        given_up,
+        census: None,
     }
 }
