@@ -10,27 +10,32 @@ use crate::operator::Step;
 use crate::ownership::Ownership;
 use crate::plan::{Plan, any, chance, draw, one_of, up_to};
 use crate::trace;
+use crate::volume::{ONE_BAD_BLOCK_IS_ONE, REPAIR_NEVER_LOSES};
 use anyhow::anyhow;
 use prometheus_client::registry::Registry;
 use spline_chunkserver::{Chunkserver, SetAside};
 use spline_fileserver::FileServer;
 use spline_foreign::{HIDDEN, INTRUDER};
 use spline_mds::{Mds, Source};
+use spline_raft::GroupStatus;
 use spline_trust::{Generation, Host, Tenant, Trust};
-use spline_types::{Level, TenantId, TenantName, VolumeName};
+use spline_types::{Fault, Level, TenantId, TenantName, VolumeName};
 use spline_worker::Worker;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// The data directory on every host. It does not exist on a real one.
 pub(crate) const DATA_DIR: &str = "/simulated/data";
 /// Texts in the paths of the servers' files.
 pub(crate) mod files {
     pub(crate) const LOG: &str = "/segment-";
+    pub(crate) const POOL: &str = "/data/pool/";
+    pub(crate) const QUARANTINE: &str = "/quarantine-";
     pub(crate) const SLABS: &str = "/slab-";
     pub(crate) const CHECKSUM_LOG: &str = "/checksums";
     pub(crate) const CHECKPOINT: &str = "/checkpoint";
@@ -91,6 +96,10 @@ pub(crate) struct Node {
     pub(crate) restores_from: Cell<Option<Source<'static>>>,
     /// Stands for SIGTERM.
     pub(crate) stop: Notify,
+    /// The nebds of its guests have died, and are not started yet.
+    pub(crate) are_nebds_down: watch::Sender<bool>,
+    /// The replicas of its chunkserver a moment ago, by their copysets.
+    replicas: RefCell<Option<BTreeMap<u32, GroupStatus>>>,
     /// The metrics of each process that has started here.
     registries: RefCell<Vec<Registry>>,
 }
@@ -105,6 +114,11 @@ pub(crate) struct Cluster {
     pub(crate) level: Cell<u32>,
     /// A salvage has given up shards.
     pub(crate) has_lost_stripes: Cell<bool>,
+    /// The invariant that is broken if a request fails as damaged without an excuse.
+    pub(crate) unreadable_breaks: Cell<&'static str>,
+    /// No fault may begin.
+    pub(crate) are_faults_paused: Cell<bool>,
+    pub(crate) faults_under_way: Cell<usize>,
     /// Since when there are no more faults.
     pub(crate) calm_since: Cell<Option<Duration>>,
     pub(crate) ownership: Ownership,
@@ -118,12 +132,17 @@ pub(crate) fn block_on<T>(main: impl Future<Output = T>) -> T {
     Box::leak(Box::new(runtime.expect("a runtime"))).block_on(main)
 }
 
-/// Merges also between checkpoints and during a replay, and differently on each replica.
-async fn merge_at_random(server: &Chunkserver, plan: &Plan) -> Infallible {
+/// Merges also between checkpoints and during a replay, and differently on each replica. Notes the
+/// state of the replicas too.
+async fn merge_at_random(server: &Chunkserver, node: &Node, plan: &Plan) -> Infallible {
     let mut audit = MergeAudit::default();
     loop {
         tokio::time::sleep(plan.step_pause_max / 4).await;
-        for (_, copyset) in server.copysets().all() {
+        let copysets = server.copysets().all();
+        let replicas = copysets.iter().map(|(id, copyset)| (id.get(), copyset.group().status()));
+        node.replicas.replace(Some(replicas.collect()));
+
+        for (_, copyset) in copysets {
             let shared = copyset.shared();
             if shared.store.has_unmerged() && chance(0.5) {
                 let merges = shared.store.merge_slots(Duration::ZERO);
@@ -184,6 +203,8 @@ impl Node {
             has_been_full: Cell::new(false),
             restores_from: Cell::new(None),
             stop: Notify::new(),
+            are_nebds_down: watch::Sender::new(false),
+            replicas: RefCell::default(),
             registries: RefCell::default(),
         }
     }
@@ -209,6 +230,21 @@ impl Node {
         kernel::with(|kernel| kernel.processes_of(self.host))
     }
 
+    /// `None` unless its chunkserver runs.
+    pub(crate) fn replicas(&self) -> Option<BTreeMap<u32, GroupStatus>> {
+        if self.processes().is_empty() { None } else { self.replicas.borrow().clone() }
+    }
+
+    pub(crate) fn leads(&self) -> bool {
+        let mut replicas = self.replicas().into_iter().flatten();
+        replicas.any(|(_, status)| status.role == spline_raft::Role::Leader)
+    }
+
+    /// How many of its servers have started.
+    pub(crate) fn starts(&self) -> usize {
+        self.registries.borrow().len()
+    }
+
     pub(crate) fn kill(&self) {
         self.processes().into_iter().for_each(|it| kernel::with(|kernel| kernel.kill(it)));
     }
@@ -228,6 +264,7 @@ impl Node {
         while self.holds.get() > 0 {
             kernel::wait(RELEASED, None);
         }
+        self.replicas.take();
         let process = kernel::with(|kernel| kernel.spawn_process(self.host, program));
         kernel::wait(Event::ProcessEnd(process), None);
     }
@@ -293,10 +330,18 @@ impl Cluster {
         let victim =
             |role| any(nodes.iter().filter(|node| node.role == role)).map(|node| node.host);
         let victims = [Role::Chunkserver, Role::Mds].into_iter().filter_map(victim).collect();
-        let level = Cell::new(plan.level);
-        let (has_lost_stripes, calm_since, ownership) = Default::default();
-        let cluster =
-            Rc::new(Self { plan, nodes, victims, level, has_lost_stripes, calm_since, ownership });
+        let cluster = Rc::new(Self {
+            level: Cell::new(plan.level),
+            plan,
+            nodes,
+            victims,
+            has_lost_stripes: Cell::new(false),
+            unreadable_breaks: Cell::new(REPAIR_NEVER_LOSES),
+            are_faults_paused: Cell::new(false),
+            faults_under_way: Cell::new(0),
+            calm_since: Cell::new(None),
+            ownership: Ownership::default(),
+        });
 
         for node in
             cluster.nodes.iter().filter(|it| !matches!(it.role, Role::Gateway | Role::Mount))
@@ -327,6 +372,16 @@ impl Cluster {
     /// Whether no fault hits a node's machine, or a majority of any servers.
     pub(crate) fn is_spared(&self, node: &Node) -> bool {
         self.plan.spares_majority && !self.victims.contains(&node.machine)
+    }
+
+    /// The invariant or promise that is broken if a request fails so without an excuse.
+    pub(crate) fn broken_by(&self, fault: Fault) -> &'static str {
+        if fault == Fault::Corrupt { self.unreadable_breaks.get() } else { "availability" }
+    }
+
+    /// What users own, for a failure of a run with small disks.
+    pub(crate) fn describe_space(&self) -> String {
+        self.plan.small_disks.map_or_else(String::new, |_| self.ownership.describe())
     }
 
     pub(crate) fn mds_addresses(&self) -> Vec<String> {
@@ -360,6 +415,12 @@ impl Cluster {
 
                 let waits_for_founder = joins && error.to_string().starts_with("can not join");
                 let is_full = own.has_been_full.get() && format!("{error:#}").contains("space");
+                if own.has_bad_disk.get() && cluster.plan.sick_disks.is_some() {
+                    trace::violation(
+                        ONE_BAD_BLOCK_IS_ONE,
+                        format!("{} has ended: {error:#}", own.name),
+                    );
+                }
                 if !own.has_bad_disk.get() && !is_full && !waits_for_founder {
                     trace::violation(
                         "crash",
@@ -403,7 +464,7 @@ impl Cluster {
                 tokio::select! {
                     () = node.stop.notified() => server.shutdown().await,
                     why = server.failed() => return Err(anyhow!(why)),
-                    never = merge_at_random(&server, &self.plan) => match never {},
+                    never = merge_at_random(&server, node, &self.plan) => match never {},
                 }
             }
             Role::FileServer => {

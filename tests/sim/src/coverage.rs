@@ -2,7 +2,7 @@
 
 use crate::faults::Fault;
 use crate::operator::Step;
-use crate::plan::Scenario;
+use crate::plan::{Ending, Scenario};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use spline_types::lock::Mutex;
@@ -266,6 +266,24 @@ const OF_CODING: &[&str] = &[
     "step.SwitchCoding",
 ];
 
+/// As [`OWN`], in runs with sick disks.
+const OF_SICK_DISKS: &[&str] = &[
+    "check.lost_block_is_reported",
+    "damage.block",
+    "damage.checksum_log",
+    "damage.checksums",
+    "damage.log",
+    "path.degraded_read",
+    "path.moved_shard_bytes",
+    "path.repair",
+    "path.repaired_fragment",
+    "path.replica_transfer",
+    "request.lost_block",
+    "request.sent_again",
+    "step.Drain",
+    "step.LoseSickDisk",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -335,6 +353,13 @@ pub(crate) fn required_of_rdma() -> impl Iterator<Item = String> {
     [Fault::DroppedRdma.counter(), Step::SwitchRdma.counter()]
         .into_iter()
         .chain(own.map(String::from))
+}
+
+/// What seeds with sick disks must reach.
+pub(crate) fn required_of_sick_disks() -> impl Iterator<Item = String> {
+    let faults = Fault::OF_SICK_DISKS.iter().map(|fault| fault.counter());
+    let others = OF_SICK_DISKS.iter().map(ToString::to_string);
+    faults.chain(Ending::ALL.map(Ending::counter)).chain(others)
 }
 
 /// All counts, as `name=count`.

@@ -8,7 +8,7 @@ use crate::kernel::network::Network;
 use crate::kernel::scheduler::Event;
 use crate::kernel::{self, HostId};
 use crate::plan::{any, chance, draw, one_of, up_to};
-use crate::{coverage, rdma, slot_audit, takeovers, trace};
+use crate::{coverage, rdma, sick_disks, slot_audit, takeovers, trace};
 use spline_types::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,6 +22,8 @@ const BURST_TIME: Duration = Duration::from_millis(40);
 /// Longest fault of a mount that is spared, and of those that only file systems have: a small part
 /// of the grace period.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(300);
+/// A paused leader is replaced within this time.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
 /// The files with the data of chunks, and where their checksums begin.
 const SLABS: (&str, u64) = (files::SLABS, PAGE_BYTES);
 
@@ -40,6 +42,10 @@ pub(crate) enum Fault {
     Pause,
     /// The machine sleeps, and its monotonic clock with it.
     Suspension,
+    /// A chunkserver that leads is stopped, and all its clocks with it.
+    ClockPause,
+    /// The nebds of a host die, and their clients send unanswered writes to the next ones.
+    RestartNebd,
     /// A host is cut from all others.
     Isolation,
     /// A host is cut from some others, in one direction.
@@ -62,6 +68,9 @@ pub(crate) enum Fault {
     FailingDisk,
     BitRot,
     MisdirectedWrite,
+    /// Sectors fail with EIO until they are written again.
+    BadSector,
+    LostWrite,
     /// `kill -9` of a mount's client.
     KillClient,
     /// The same for all file servers.
@@ -98,6 +107,15 @@ impl Fault {
     pub(crate) const OF_FILE_SYSTEMS: &[Self] =
         &[Self::KillClient, Self::KillFileServers, Self::KillBoth, Self::PowerCutOfBoth];
 
+    pub(crate) const OF_SICK_DISKS: &[Self] = &[
+        Self::BadSector,
+        Self::BitRot,
+        Self::LostWrite,
+        Self::MisdirectedWrite,
+        Self::ClockPause,
+        Self::RestartNebd,
+    ];
+
     /// Those of runs with guests.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::GENERAL.iter().copied().chain([Self::KillGateway, Self::BlockedPort])
@@ -105,6 +123,10 @@ impl Fault {
 
     pub(crate) fn counter(self) -> String {
         format!("fault.{self:?}")
+    }
+
+    pub(crate) fn cuts_power(self) -> bool {
+        matches!(self, Self::PowerCut | Self::Blackout)
     }
 
     /// What happens to each of its targets.
@@ -123,13 +145,14 @@ impl Fault {
         match self {
             Kill | KillGateway | Stop | PowerCut | Blackout | Pause | Suspension => Part::Machine,
             KillClient | KillFileServers | KillBoth | PowerCutOfBoth => Part::Machine,
+            ClockPause | RestartNebd => Part::Machine,
             Isolation | OneWayPartition | BlockedPort | DroppedRdma | SlowNetwork | Reset => {
                 Part::Network
             }
             SlowDisk | HangingDisk | StuckRequest | StalledFile | FullDisk | FailingDisk => {
                 Part::Disk
             }
-            BitRot | MisdirectedWrite => Part::Data,
+            BitRot | MisdirectedWrite | BadSector | LostWrite => Part::Data,
         }
     }
 }
@@ -150,7 +173,7 @@ pub(crate) struct Faults {
     threads: Cell<usize>,
 }
 
-fn on_disk<T>(node: &Node, work: impl FnOnce(&mut Disk) -> T) -> T {
+pub(crate) fn on_disk<T>(node: &Node, work: impl FnOnce(&mut Disk) -> T) -> T {
     kernel::with(|kernel| work(kernel.disk(node.host)))
 }
 
@@ -284,7 +307,11 @@ impl Faults {
             let parts: Vec<_> = targets.iter().map(|node| (node.machine, fault.part())).collect();
             self.busy.borrow_mut().extend(&parts);
             self.wait_for_activity(first);
-            self.inject(fault, &targets);
+            if !self.cluster.are_faults_paused.get() {
+                self.cluster.faults_under_way.update(|count| count + 1);
+                self.inject(fault, &targets);
+                self.cluster.faults_under_way.update(|count| count - 1);
+            }
             self.busy.borrow_mut().retain(|part| !parts.contains(part));
         }
         self.threads.update(|threads| threads - 1);
@@ -319,10 +346,14 @@ impl Faults {
             let is_victim = self.cluster.is_victim(node);
             let fits = match (fault, fault.part()) {
                 (Fault::FailingDisk, _) => is_victim,
+                (_, Part::Data) if self.cluster.plan.sick_disks.is_some() => {
+                    sick_disks::is_sick(&self.cluster, node)
+                }
                 (_, Part::Data) => is_victim && node.role == Role::Chunkserver,
                 (Fault::Blackout, _) | (_, Part::Disk) => node.has_disk(),
                 (Fault::Stop, _) => node.role != Role::Gateway,
-                (Fault::KillGateway, _) => {
+                (Fault::ClockPause, _) => node.leads(),
+                (Fault::KillGateway | Fault::RestartNebd, _) => {
                     node.role == Role::Gateway && !node.processes().is_empty()
                 }
                 (Fault::BlockedPort, _) => node.role == Role::Chunkserver,
@@ -340,7 +371,7 @@ impl Faults {
             possible.reverse();
             return possible;
         }
-        if self.cluster.plan.mounts > 0 {
+        if self.cluster.plan.mounts > 0 && !Fault::OF_SICK_DISKS.contains(&fault) {
             return self.targets_with_file_system(fault, &possible);
         }
         // Most of what can go wrong is in the chunkservers.
@@ -394,6 +425,12 @@ impl Faults {
         trace::event(format_args!("FAULT {fault:?} of {names} for {time:.3?}"));
 
         let has_happened = match fault.part() {
+            Part::Machine if fault == Fault::ClockPause => self.pause_leader(node, time),
+            Part::Machine if fault == Fault::RestartNebd => {
+                node.are_nebds_down.send_replace(true);
+                self.sleep(time);
+                node.are_nebds_down.send_replace(false)
+            }
             Part::Machine => self.disturb_machines(fault.effect(), targets, time),
             Part::Network => {
                 disturb_network(&self.cluster, fault, node.machine, || self.sleep(time))
@@ -426,6 +463,16 @@ impl Faults {
             kernel::sleep(lead.saturating_sub(Duration::from_millis(1)));
         }
         self.hold_machines(fault, nodes, time)
+    }
+
+    /// Its clients reach it before its peers do, which would tell it of the new leader.
+    fn pause_leader(&self, node: &Node, time: Duration) -> bool {
+        let peers = self.cluster.with_role(Role::Chunkserver).filter(|it| it.host != node.host);
+        let heal = cut(peers.map(|peer| (peer.machine, node.machine)).collect());
+        let has_run = self.hold_machines(Fault::ClockPause, &[node], ELECTION_TIME + time);
+        self.sleep(up_to(ELECTION_TIME));
+        heal();
+        has_run
     }
 
     /// Ends or halts what runs on these machines, for `time`. Returns whether anything has run.
@@ -463,6 +510,9 @@ impl Faults {
                     Fault::PowerCut | Fault::Blackout => kernel.power_on(node.host),
                     Fault::Suspension => {
                         kernel.hosts[node.host.0].clock.suspended += kernel.scheduler.now() - began
+                    }
+                    Fault::ClockPause => {
+                        kernel.hosts[node.host.0].clock.paused += kernel.scheduler.now() - began
                     }
                     _ => {}
                 }
@@ -556,6 +606,15 @@ impl Faults {
     }
 
     fn damage_data(&self, fault: Fault, node: &Node, time: Duration) -> bool {
+        let cluster = &self.cluster;
+        match fault {
+            _ if cluster.plan.sick_disks.is_none() => {}
+            Fault::BadSector | Fault::BitRot => {
+                return sick_disks::damage_pages(cluster, node, fault);
+            }
+            _ => return sick_disks::disturb_writes(cluster, node, fault, || self.sleep(time)),
+        }
+
         node.has_bad_disk.set(true);
         if fault == Fault::MisdirectedWrite {
             on_disk(node, |disk| disk.misdirects = Some(SLABS));

@@ -2,7 +2,8 @@
 //!
 //! The gateway is the product's cluster engine. The guest makes random requests in bursts, in some
 //! plans also steady reads, and records them in its volume's history. As nebd does, it outlives the
-//! gateway, resumes the session with the next one, and sends unanswered writes again.
+//! gateway, resumes the session with the next one, and sends unanswered writes again. A restart of
+//! nebd does the same within one gateway: the new nebd remembers the session.
 
 use crate::cluster::{Cluster, Node, Role, block_on, direct};
 use crate::history::{Kind, Moment, Operation};
@@ -17,7 +18,7 @@ use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use prometheus_client::registry::Registry;
 use spline_gateway::{Engine, EngineAnswer, OpenError, OpenMode, OpenOptions};
-use spline_types::{BlockOp, BlockRequest, ByteSize, Fault, OnUnavailable, RequestId};
+use spline_types::{BlockOp, BlockRequest, ByteSize, Epoch, Fault, OnUnavailable, RequestId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -47,6 +48,18 @@ pub(crate) enum Order {
     Close,
     /// It discards all that it uses, and then closes.
     Trim,
+    /// It writes each block at one position of the parts, or each of all, and then closes.
+    Rewrite {
+        position: Option<u64>,
+    },
+}
+
+/// Why a guest no longer uses an engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Closed,
+    SessionLost,
+    NebdDied,
 }
 
 #[derive(Clone, Debug)]
@@ -82,6 +95,17 @@ impl Request {
     fn draw_read(near: usize) -> Self {
         let first = if chance(0.5) { near } else { draw(0..SECTORS) } / READ_SECTORS * READ_SECTORS;
         Self::new(BlockOp::Read, first..first + READ_SECTORS)
+    }
+
+    /// What a guest changes before it closes its volume.
+    fn last_changes(order: Order) -> Vec<Self> {
+        let write = |block| Self::new(BlockOp::Write, sectors::block_of(block));
+        match order {
+            Order::Trim => sectors::regions().map(|it| Self::new(BlockOp::Discard, it)).collect(),
+            Order::Rewrite { position: Some(at) } => sectors::blocks_at(at).map(write).collect(),
+            Order::Rewrite { position: None } => sectors::blocks().map(write).collect(),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -148,6 +172,8 @@ pub(crate) struct Guest {
     options: RefCell<OpenOptions>,
     /// By their numbers.
     unanswered: RefCell<BTreeMap<Value, Unanswered>>,
+    /// It changes when nebd dies.
+    nebd: RefCell<watch::Receiver<bool>>,
     /// It has followed [`Order::Stop`] or [`Order::Read`].
     pub(crate) is_stopped: Cell<bool>,
     /// Its volume was opened at least once.
@@ -187,6 +213,7 @@ impl Guest {
             order: watch::Sender::new(Order::Run),
             options: RefCell::new(options),
             unanswered: RefCell::default(),
+            nebd: RefCell::new(node.are_nebds_down.subscribe()),
             is_stopped: Cell::new(false),
             has_opened: Cell::new(false),
             is_replaced: Cell::new(false),
@@ -220,14 +247,27 @@ impl Guest {
                 own.has_ended.set(true);
             });
 
-            let mut unanswered = self.unanswered.take();
-            unanswered.retain(|_, it| it.request.op != BlockOp::Read);
-            for Unanswered { request, attempt, .. } in unanswered.values_mut() {
-                attempt.take().inspect(|attempt| self.record(request, *attempt, None));
-            }
-            self.unanswered.replace(unanswered);
+            self.give_up_attempts();
             Node::pause_before_restart();
         }
+    }
+
+    fn give_up_attempts(&self) {
+        let mut unanswered = self.unanswered.take();
+        unanswered.retain(|_, it| it.request.op != BlockOp::Read);
+        for Unanswered { request, attempt, .. } in unanswered.values_mut() {
+            attempt.take().inspect(|attempt| self.record(request, *attempt, None));
+        }
+        self.unanswered.replace(unanswered);
+    }
+
+    fn has_nebd_died(&self) -> bool {
+        self.nebd.borrow().has_changed().expect("the node outlives its guests")
+    }
+
+    /// Whether requests are still made to this engine.
+    fn is_linked(&self, link: &Link<'_>) -> bool {
+        !link.engine.status().borrow().lost && !self.has_nebd_died()
     }
 
     /// The life of one gateway process.
@@ -235,31 +275,43 @@ impl Guest {
         let mut registry = Registry::default();
         let gateway = gateway(&self.cluster, &self.name, &mut registry);
         self.node.keep(registry);
-        let Some(engine) = self.open(&gateway).await else { return };
 
-        let link = Link::new(&*engine, self.cluster.plan.fast_paths.gateway_share());
-        tokio::select! {
-            biased;
-            () = self.use_volume(&link) => {}
-            never = link.collect() => match never {},
+        loop {
+            while *self.nebd.borrow_mut().borrow_and_update() {
+                tokio::time::sleep(OPEN_PAUSE).await;
+            }
+            let Some(engine) = self.open(&gateway).await else { return };
+
+            let link = Link::new(&*engine, self.cluster.plan.fast_paths.gateway_share());
+            let end = tokio::select! {
+                biased;
+                end = self.use_volume(&link) => end,
+                never = link.collect() => match never {},
+            };
+            match end {
+                End::Closed => return engine.close().await,
+                End::SessionLost => return self.lose("its session is lost"),
+                End::NebdDied => {
+                    self.give_up_attempts();
+                    engine.close().await;
+                }
+            }
         }
     }
 
-    async fn use_volume(&self, link: &Link<'_>) {
+    async fn use_volume(&self, link: &Link<'_>) -> End {
         let again: Vec<_> =
             self.unanswered.borrow().values().map(|it| it.request.clone()).collect();
         coverage::add("request.sent_again", again.len() as u64);
         self.submit(link, again).await;
 
         let readers = (0..self.cluster.plan.readers).map(|_| self.keep_reading(link));
-        let (is_closing, _) = join(self.follow_orders(link), join_all(readers)).await;
-        if is_closing { link.engine.close().await } else { self.lose("its session is lost") }
+        join(self.follow_orders(link), join_all(readers)).await.0
     }
 
-    /// Returns true when the volume is to be closed, and false when the session is lost.
-    async fn follow_orders(&self, link: &Link<'_>) -> bool {
+    async fn follow_orders(&self, link: &Link<'_>) -> End {
         let mut orders = self.order.subscribe();
-        while !link.engine.status().borrow().lost {
+        while self.is_linked(link) {
             let order = *orders.borrow_and_update();
             match order {
                 Order::Run => {
@@ -271,32 +323,31 @@ impl Guest {
                     self.submit(link, burst.collect()).await;
                 }
                 Order::Stop | Order::Read => self.is_stopped.set(true),
-                Order::Close | Order::Trim => {
-                    let all = |op| sectors::regions().map(|it| Request::new(op, it)).collect();
-                    if order == Order::Trim {
-                        self.submit(link, all(BlockOp::Discard)).await;
-                    }
-                    self.submit(link, all(BlockOp::Read)).await;
-                    return true;
+                Order::Close | Order::Trim | Order::Rewrite { .. } => {
+                    self.submit(link, Request::last_changes(order)).await;
+                    let ranges = self.volume.ranges().into_iter();
+                    let reads = ranges.map(|sectors| Request::new(BlockOp::Read, sectors));
+                    self.submit(link, reads.collect()).await;
+                    return if self.has_nebd_died() { End::NebdDied } else { End::Closed };
                 }
             }
             let _ =
                 tokio::time::timeout(up_to(self.cluster.plan.burst_pause_max), orders.changed())
                     .await;
         }
-        false
+        if link.engine.status().borrow().lost { End::SessionLost } else { End::NebdDied }
     }
 
     /// Makes one read after the other while there are faults, also while a burst waits.
     async fn keep_reading(&self, link: &Link<'_>) {
-        while self.cluster.calm_since.get().is_none() && !link.engine.status().borrow().lost {
+        while self.cluster.calm_since.get().is_none() && self.is_linked(link) {
             let order = *self.order.borrow();
             match order {
                 Order::Run | Order::Read => {
                     self.submit(link, vec![Request::draw_read(self.volume.near.get())]).await;
                 }
                 Order::Stop => {}
-                Order::Close | Order::Trim => return,
+                Order::Close | Order::Trim | Order::Rewrite { .. } => return,
             }
             tokio::time::sleep(up_to(READ_PAUSE_MAX)).await;
         }
@@ -331,6 +382,9 @@ impl Guest {
             };
 
             let traits = engine.traits();
+            if self.has_opened.get() && self.cluster.plan.sick_disks.is_some() {
+                self.check_resumption(resumes, traits.epoch);
+            }
             self.options.replace(OpenOptions {
                 resumes: Some(traits.epoch),
                 known: Some(traits.identity),
@@ -349,9 +403,21 @@ impl Guest {
         }
     }
 
+    /// Its unanswered writes would replace those of a guest that has had the volume meanwhile.
+    fn check_resumption(&self, resumed: Option<Epoch>, epoch: Epoch) {
+        let Some((other, _)) = self.volume.sole_session.get() else { return };
+        if resumed.is_none_or(|resumed| resumed.get() < other) && other < epoch.get() {
+            let name = &self.name;
+            trace::violation("no_late_duplicate", format!("{name} goes on after session {other}"));
+        }
+    }
+
     /// Executes requests in their order, some at once.
     async fn submit(&self, link: &Link<'_>, requests: Vec<Request>) {
         let run = |request: Request| async move {
+            if self.has_nebd_died() {
+                return;
+            }
             let attempt = (link.engine.traits().epoch.get(), now());
             let earlier = self.unanswered.borrow().get(&request.number).map(|it| it.since);
             let since = earlier.unwrap_or(attempt.1.0);
@@ -366,11 +432,14 @@ impl Guest {
                 request.number,
                 answer.as_ref().map(drop)
             ));
+            if self.has_nebd_died() {
+                return;
+            }
             let answered = self.unanswered.borrow_mut().remove(&request.number);
             answered.iter().for_each(|it| {
                 crate::rdma::check_wait(&self.cluster.plan, kernel::now() - it.since)
             });
-            let answer = answer.inspect_err(|fault| self.judge(&request, *fault));
+            let answer = answer.inspect_err(|fault| self.judge(&request, attempt.1, *fault));
             self.record(&request, attempt, answer.ok());
         };
         futures_util::stream::iter(requests)
@@ -379,7 +448,7 @@ impl Guest {
     }
 
     /// A fault must be latency, not an error, unless there is a reason.
-    fn judge(&self, request: &Request, fault: Fault) {
+    fn judge(&self, request: &Request, start: Moment, fault: Fault) {
         let was_full =
             self.cluster.with_role(Role::Chunkserver).any(|node| node.has_been_full.get());
         let gives_up = self.cluster.plan.on_unavailable != OnUnavailable::Wait;
@@ -399,11 +468,15 @@ impl Guest {
             {
                 coverage::add("request.lost_stripe", 1)
             }
+            Fault::Corrupt if self.volume.was_destroyed(&request.sectors, start) => {
+                self.volume.has_failed_read.update(|has| has || request.op == BlockOp::Read);
+                coverage::add("request.lost_block", 1)
+            }
             Fault::NoSpace if was_full && request.op != BlockOp::Read => {
                 coverage::add("request.no_space", 1)
             }
             _ => trace::violation(
-                "availability",
+                self.cluster.broken_by(fault),
                 format!("{} got {fault:?} for {request:?}", self.name),
             ),
         }

@@ -7,6 +7,8 @@
 //! whose gateway has died, may take effect or not, but never after a write that began later. And
 //! when nebd sends it again in the next session, that is a request of its own. Pure.
 
+pub(crate) mod atomicity;
+
 use crate::sectors::{SECTORS, Value};
 use std::fmt::Write;
 use std::ops::Range;
@@ -33,6 +35,16 @@ pub(crate) struct Operation {
     /// Its session; `None` for a snapshot or a rollback.
     pub(crate) epoch: Option<u64>,
     pub(crate) time: Range<Moment>,
+}
+
+impl Operation {
+    pub(crate) fn sectors(&self) -> Range<usize> {
+        self.first..self.first + self.values.len()
+    }
+
+    fn value_in(&self, sector: usize) -> Option<Value> {
+        self.values.get(sector.checked_sub(self.first)?).copied()
+    }
 }
 
 /// One way in which the operations so far may have taken effect.

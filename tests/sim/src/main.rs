@@ -9,7 +9,8 @@
 //! `coverage` counts what was reached, and `trace` tells what happened. `interposition`
 //! is the seam between the product and the kernel. Some seeds have a `file_system` in place of
 //! guests, and some have tenants, one of which is an `intruder`. In seeds with small disks,
-//! `ownership` counts what users own. `rdma` takes the place of libibverbs.
+//! `ownership` counts what users own. `rdma` takes the place of libibverbs. `sick_disks` damages
+//! what several disks have stored.
 
 mod allocator;
 mod campaign;
@@ -33,6 +34,7 @@ mod plan;
 mod rdma;
 mod run;
 mod sectors;
+mod sick_disks;
 mod slot_audit;
 mod stripe_audit;
 mod takeovers;
@@ -60,7 +62,7 @@ struct Flags {
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
     /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, those from
     /// 17179869184 on two sites, those from 21474836480 on small disks, those from 25769803776 on
-    /// erasure coding, and those from 30064771072 on RDMA
+    /// erasure coding, those from 30064771072 on RDMA, and those from 34359738368 on sick disks
     /// [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,

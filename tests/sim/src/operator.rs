@@ -10,6 +10,7 @@ mod pools;
 mod rdma;
 mod servers;
 mod shared_files;
+mod sick_disks;
 pub(crate) mod sites;
 mod snapshots;
 mod space;
@@ -72,6 +73,8 @@ pub(crate) enum Step {
     LoseTwoDisks,
     /// Three shards, or a quorum whose survivor lags; with a salvage.
     LoseShards,
+    /// Or its log, while other disks have damage.
+    LoseSickDisk,
     /// Coding is off for a while, for the pool or for a volume.
     SwitchCoding,
     /// RDMA is off for a moment.
@@ -153,6 +156,7 @@ impl Step {
             LoseQuorum | PutBackCopy | TransferLeadership | CutOffAndMigrate
             | TransferAndMigrate | Force | FailWrites => Level::SALVAGE,
             LoseTwoDisks | LoseShards | SwitchCoding => Level::CODING,
+            LoseSickDisk => Level::SEEDED_CHECKSUMS,
             SwitchRdma => Level::CARRIERS,
             Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore | LoseObjects => {
                 Level::FILE_SYSTEMS
@@ -285,6 +289,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     });
     futures_util::future::join3(scenario, work_on_volumes, work_on_servers(&calls, &servers)).await;
 
+    if let Some(sick) = plan.sick_disks {
+        sick_disks::end(&calls, &servers, &mut volumes, sick).await;
+    }
+
     trace::event("final checks");
     if let Some(tenants) = &tenants {
         tenants.wait_for_intruder().await;
@@ -304,8 +312,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     }
     // Snapshots would hold what is discarded.
     if plan.trims && !snapshots.were_cut {
-        volumes.replace_lost_guests();
-        volumes.end_all(Order::Trim).await;
+        volumes.reopen_and_end_all(Order::Trim).await;
         servers.wait_for_space().await;
         coverage::add("step.Trim", 1);
     }
@@ -334,6 +341,9 @@ async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: imp
 
     trace::event("final checks");
     servers.wait_until_healthy().await;
+    if plan.sick_disks.is_some() {
+        servers.compare_replicas().await;
+    }
     files.check().await;
     calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
 }
@@ -363,6 +373,7 @@ async fn work_on_servers(calls: &Calls, servers: &Servers) {
     repeat(&calls.cluster, &calls.cluster.plan.server_steps, async |step| match step {
         Step::Drain => servers.drain().await,
         Step::LoseDisk => servers.lose_disk().await,
+        Step::LoseSickDisk => sick_disks::lose_disk_once(calls, servers).await,
         Step::SetReplicas => servers.set_replicas().await,
         Step::TransferLeadership => servers.transfer_leadership().await,
         Step::SwitchCoding => coding::switch(calls).await,

@@ -5,8 +5,10 @@
 
 mod coding;
 mod rdma;
+mod sick_disks;
 mod small_disks;
 
+pub(crate) use sick_disks::{Ending, SickDisks, Spread};
 pub(crate) use small_disks::{Scenario, SmallDisks};
 
 use crate::faults::Fault;
@@ -31,8 +33,13 @@ pub(crate) const FIRST_SMALL_DISK_SEED: u64 = 5 << 32;
 pub(crate) const FIRST_CODING_SEED: u64 = 6 << 32;
 /// From this one on, seeds have RDMA.
 pub(crate) const FIRST_RDMA_SEED: u64 = 7 << 32;
+/// From this one on, seeds have sick disks.
+pub(crate) const FIRST_SICK_DISK_SEED: u64 = 8 << 32;
 /// The multiples of this begin no higher than the level of the last release.
 const RELEASED_LEVEL_SEEDS: u64 = 13;
+const RELEASED_LEVEL: Level = Level::SPACE;
+/// Below level 8, a replica transfer copies damage when a peer has been down for so long.
+const DAMAGE_WAIT: Duration = Duration::from_mins(5);
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -190,10 +197,9 @@ pub(crate) struct Plan {
     pub(crate) aims_at_takeovers: bool,
     /// The policy of all volumes.
     pub(crate) on_unavailable: OnUnavailable,
-    /// Each sector ends in its own crc32c, so all versions of a block have the same checksum.
+    /// Each sector ends in its own crc32c, so all versions of a block have the same crc32c.
     pub(crate) defeats_checksums: bool,
-    /// Requests begin and end at blocks. After a power cut the store can not tell damage from a
-    /// torn write in a block that was partly written, so no run has all three.
+    /// Requests begin and end at blocks.
     pub(crate) whole_blocks: bool,
     /// Merges are compared with the checkpoints on the disk.
     pub(crate) audits_merges: bool,
@@ -223,6 +229,7 @@ pub(crate) struct Plan {
     pub(crate) has_rdma: bool,
     /// Space is short, and a scenario runs beside the faults.
     pub(crate) small_disks: Option<SmallDisks>,
+    pub(crate) sick_disks: Option<SickDisks>,
     /// Each as often as its weight. So are the steps.
     pub(crate) faults: Vec<Fault>,
     pub(crate) volume_steps: Vec<Step>,
@@ -236,20 +243,13 @@ impl Plan {
         let oldest = if spares_majority { Level::MANAGED } else { Level::oldest() };
         let (older, newest) = (oldest.get()..=Level::POOLS.get(), Level::newest().get());
 
-        // No checksum can show a misdirected write if all versions of a block have the same one.
         let defeats_checksums = chance(0.5);
         let mut faults = mixture(Fault::GENERAL);
-        faults.retain(|fault| match fault {
-            Fault::Blackout => !spares_majority,
-            Fault::MisdirectedWrite => !defeats_checksums,
-            _ => true,
-        });
+        faults.retain(|fault| *fault != Fault::Blackout || !spares_majority);
 
-        let has_any = |kinds: [Fault; 2]| kinds.iter().any(|kind| faults.contains(kind));
-        let damage = [Fault::BitRot, Fault::MisdirectedWrite];
-        let has_both = has_any(damage) && has_any([Fault::PowerCut, Fault::Blackout]);
-        let whole_blocks = has_both && chance(0.5);
-        faults.retain(|fault| !has_both || whole_blocks || !damage.contains(fault));
+        let has_damage = faults.contains(&Fault::BitRot)
+            || (faults.contains(&Fault::MisdirectedWrite) && !defeats_checksums);
+        let whole_blocks = has_damage && faults.iter().any(|it| it.cuts_power()) && chance(0.5);
 
         let shares_machines = seed.is_multiple_of(SHARING_SEEDS);
         let plan = Self {
@@ -303,12 +303,14 @@ impl Plan {
             codes: false,
             has_rdma: false,
             small_disks: None,
+            sick_disks: None,
             faults,
             volume_steps: [mixture(Step::ON_VOLUMES), vec![Step::RaiseLevel; 2]].concat(),
             server_steps: mixture(Step::ON_SERVERS),
         };
-        let plan = match draw(0..100) {
+        let mut plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_SICK_DISK_SEED => plan.with_sick_disks(seed),
             _ if seed >= FIRST_RDMA_SEED => plan.with_rdma(seed),
             _ if seed >= FIRST_CODING_SEED => plan.with_coding(seed),
             _ if seed >= FIRST_SMALL_DISK_SEED => plan.with_small_disks(seed),
@@ -325,13 +327,25 @@ impl Plan {
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         };
-        let needs_newest = plan.small_disks.is_some() || plan.codes || plan.has_rdma;
-        let plan = if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && !needs_newest {
-            Self { level: plan.level.min(Level::SALVAGE.get()), ..plan }
-        } else {
-            plan
-        };
+        if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && plan.sick_disks.is_none() {
+            plan.level = plan.level.min(RELEASED_LEVEL.get());
+        }
+        if plan.level < Level::SEEDED_CHECKSUMS.get() {
+            plan.remove_undetectable_damage();
+        }
         if Self::has_encryption(seed) { plan.with_encryption() } else { plan }
+    }
+
+    /// Older levels cannot tell damage from a torn write in a block that was partly written before
+    /// a power cut, nor one block that ends with its own crc32c from another.
+    fn remove_undetectable_damage(&mut self) {
+        let tears_blocks = !self.whole_blocks && self.faults.iter().any(|it| it.cuts_power());
+        let survives_damage = !tears_blocks && self.mounts == 0 && self.duration < DAMAGE_WAIT;
+        self.faults.retain(|fault| match fault {
+            Fault::BitRot => survives_damage,
+            Fault::MisdirectedWrite => survives_damage && !self.defeats_checksums,
+            _ => true,
+        });
     }
 
     pub(crate) fn has_encryption(seed: u64) -> bool {
@@ -346,21 +360,19 @@ impl Plan {
 
     /// A plan without power cuts may have other faults that must not meet one.
     pub(crate) fn cuts_power_at_takeovers(&self) -> bool {
-        let has_power_cuts = |fault| matches!(fault, &Fault::PowerCut | &Fault::Blackout);
-        self.aims_at_takeovers && self.faults.iter().any(has_power_cuts)
+        self.aims_at_takeovers && self.faults.iter().any(|fault| fault.cuts_power())
     }
 
     /// Whether a fault changes what a disk has stored.
     pub(crate) fn damages_disks(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault, Fault::BitRot | Fault::MisdirectedWrite))
+        let damages = |fault| matches!(fault, &Fault::BitRot | &Fault::MisdirectedWrite);
+        self.sick_disks.is_some() || self.faults.iter().any(damages)
     }
 
     /// A run with file servers and mounts.
-    fn with_file_system(mut self) -> Self {
+    fn with_file_system(self) -> Self {
         use {Fault::*, Step::*};
         let millis = Duration::from_millis;
-        // File servers write parts of blocks; see `whole_blocks`.
-        self.faults.retain(|fault| !matches!(fault, BitRot | MisdirectedWrite));
         let plan = Self {
             duration: self.duration / 2,
             spares_majority: false,
@@ -632,10 +644,8 @@ impl Plan {
     }
 
     /// A sparse run whose faults outlast the product's timeouts and the limits of its backoffs.
-    fn long(mut self) -> Self {
+    fn long(self) -> Self {
         let secs = Duration::from_secs;
-        // A replica transfer copies damage when a peer has been down for five minutes.
-        self.faults.retain(|fault| !matches!(fault, Fault::BitRot | Fault::MisdirectedWrite));
         Self {
             duration: secs(draw(400..=1200)),
             rebuild_after: secs(one_of(&[60, 600])),

@@ -112,8 +112,7 @@ fn disturb(seed: u64, cluster: &Rc<Cluster>) {
 
 /// Ends the run if a guest or the operator waits for too long.
 fn watch(cluster: &Cluster, progress: &Progress) {
-    let space =
-        || cluster.plan.small_disks.map_or_else(String::new, |_| cluster.ownership.describe());
+    let space = || cluster.describe_space();
     loop {
         kernel::sleep(Duration::from_secs(1));
         let (now, calm_since) = (kernel::now(), cluster.calm_since.get());

@@ -3,12 +3,15 @@
 use spline_chunkserver::store::checksum::crc32c;
 use spline_keys::UNIT_BYTES;
 use spline_types::ByteRange;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const SECTOR_BYTES_MAX: usize = 512;
 /// The size of a sector in this run.
 static SECTOR_BYTES: AtomicUsize = AtomicUsize::new(SECTOR_BYTES_MAX);
+/// A write within so many aligned bytes is atomic.
+const ATOMIC_BYTES: usize = 16 << 10;
 /// The size of every volume: two segments.
 pub(crate) const VOLUME_BYTES: u64 = 2 << 30;
 /// Guests use only a few regions of a volume, so that their requests meet. Each has four parts of
@@ -31,6 +34,13 @@ pub(crate) struct Tag {
     sector: u16,
 }
 
+impl Tag {
+    /// The first sector of its block.
+    pub(crate) fn block(self) -> usize {
+        block_of(self.sector.into()).start
+    }
+}
+
 const MARK: u16 = 0xFFFE;
 
 /// Lets two sectors share a unit of encryption. Then a write has to read and rewrite its edges,
@@ -46,6 +56,29 @@ fn sector_bytes() -> usize {
 /// Whether these sectors begin or end within a unit of encryption.
 pub(crate) fn splits_unit(sectors: &Range<usize>) -> bool {
     [sectors.start, sectors.end].iter().any(|at| !(at * sector_bytes()).is_multiple_of(UNIT_BYTES))
+}
+
+/// Whether a write of these sectors must take effect as a whole.
+pub(crate) fn is_atomic(sectors: &Range<usize>) -> bool {
+    let unit = ATOMIC_BYTES / sector_bytes();
+    sectors.start / unit == (sectors.end - 1) / unit && !splits_unit(sectors)
+}
+
+/// The sectors of the block that has this one.
+pub(crate) fn block_of(sector: usize) -> Range<usize> {
+    let count = CHUNK_BLOCK_BYTES as usize / sector_bytes();
+    let first = sector / count * count;
+    first..first + count
+}
+
+/// The first sector of each block.
+pub(crate) fn blocks() -> impl Iterator<Item = usize> {
+    (0..SECTORS).step_by(block_of(0).len())
+}
+
+/// The same for the blocks at one position of their parts.
+pub(crate) fn blocks_at(position: u64) -> impl Iterator<Item = usize> {
+    blocks().skip(position as usize).step_by((CHUNK_PART_BYTES / CHUNK_BLOCK_BYTES) as usize)
 }
 
 /// Where the regions begin: in one chunk, across two chunks, and in the second segment.

@@ -9,6 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub(crate) const REPAIR_NEVER_LOSES: &str = "repair_never_loses";
+pub(crate) const ONE_BAD_BLOCK_IS_ONE: &str = "one_bad_block_is_one";
+pub(crate) const HEALTHY_IS_READABLE: &str = "healthy_is_readable";
+
 /// The present moment.
 pub(crate) fn now() -> Moment {
     static EVENTS: AtomicU64 = AtomicU64::new(0);
@@ -25,6 +29,11 @@ pub(crate) struct Volume {
     operations: RefCell<Vec<Operation>>,
     /// The sectors that a salvage has reported. They are not checked.
     lost: RefCell<BTreeSet<usize>>,
+    /// The first sectors of the blocks of which all copies were destroyed, and when each was
+    /// overwritten.
+    destroyed: RefCell<BTreeMap<usize, Option<Moment>>>,
+    /// A read of such a block has failed.
+    pub(crate) has_failed_read: Cell<bool>,
     /// The newest session that has fenced all older ones, and since when.
     pub(crate) sole_session: Cell<Option<(u64, Moment)>>,
 }
@@ -34,8 +43,37 @@ impl Volume {
     pub(crate) fn new(name: VolumeName, initial: Option<Vec<Value>>) -> Self {
         let is_layered = initial.is_some();
         let initial = initial.unwrap_or_else(|| vec![ZEROS; SECTORS]);
-        let (near, operations, lost, sole_session) = Default::default();
-        Self { name, initial, is_layered, near, operations, lost, sole_session }
+        Self {
+            name,
+            initial,
+            is_layered,
+            near: Cell::default(),
+            operations: RefCell::default(),
+            lost: RefCell::default(),
+            destroyed: RefCell::default(),
+            has_failed_read: Cell::default(),
+            sole_session: Cell::default(),
+        }
+    }
+
+    /// Excuses failures in the blocks with these first sectors. No request may be under way.
+    pub(crate) fn destroy(&self, blocks: &BTreeSet<usize>) {
+        self.destroyed.borrow_mut().extend(blocks.iter().map(|block| (*block, None)));
+    }
+
+    /// Whether a request that began at `start` may have met a destroyed block.
+    pub(crate) fn was_destroyed(&self, sectors: &Range<usize>, start: Moment) -> bool {
+        let destroyed = self.destroyed.borrow();
+        let mut met = destroyed.range(sectors::block_of(sectors.start).start..sectors.end);
+        met.any(|(_, overwritten)| overwritten.is_none_or(|moment| start < moment))
+    }
+
+    /// Ranges that cover all regions. Each destroyed block has its own.
+    pub(crate) fn ranges(&self) -> Vec<Range<usize>> {
+        let destroyed = self.destroyed.borrow();
+        let all = destroyed.keys().copied().map(sectors::block_of).chain(sectors::regions());
+        let edges = BTreeSet::from_iter(all.flat_map(|range| [range.start, range.end]));
+        Vec::from_iter(edges).array_windows().map(|[start, end]| *start..*end).collect()
     }
 
     pub(crate) fn lose(&self, bytes: Range<u64>) {
@@ -59,6 +97,13 @@ impl Volume {
                 "one_writer",
                 format!("session {epoch} wrote to {name} after {newer} had begun"),
             );
+        }
+
+        let written = operation.sectors();
+        for (block, overwritten) in self.destroyed.borrow_mut().range_mut(written.clone()) {
+            if operation.kind == Kind::Write && sectors::block_of(*block).end <= written.end {
+                overwritten.get_or_insert(operation.time.end);
+            }
         }
         self.operations.borrow_mut().push(operation);
     }
@@ -97,6 +142,9 @@ impl Volume {
 
         if let Err(why) = history::check(&self.initial, &operations) {
             trace::violation("history", format!("volume {}, {why}", self.name));
+        }
+        if let Err(why) = history::atomicity::check(&recorded, sectors::is_atomic) {
+            trace::violation("write_is_atomic", format!("volume {}, {why}", self.name));
         }
     }
 }

@@ -66,7 +66,13 @@ pub(super) fn read_at(descriptor: c_int, into: &mut [u8], at: u64) -> Result<isi
     if file.flags & libc::O_DIRECT != 0 {
         request(file.host)?;
     }
-    Ok(on_disk(file.host, |disk| disk.file(file.inode).read(at, into)) as isize)
+    on_disk(file.host, |disk| {
+        let content = disk.file(file.inode);
+        if !content.is_readable(at..at + into.len() as u64) {
+            return Err(libc::EIO);
+        }
+        Ok(content.read(at, into) as isize)
+    })
 }
 
 pub(super) fn write_at(
@@ -86,7 +92,7 @@ pub(super) fn write_at(
         on_disk(file.host, |disk| {
             disk.ensure_room(file.inode, range.clone())?;
             if !misdirect(disk, &file, data) {
-                disk.file(file.inode).write(at, data);
+                disk.write(&file.path, file.inode, at, data);
             }
             Ok::<_, Errno>(disk.file(file.inode).version)
         })

@@ -17,14 +17,22 @@ pub(crate) struct Clock {
     pub(crate) step_seconds: i64,
     /// For how long the host has been suspended.
     pub(crate) suspended: Duration,
+    /// For how long a hypervisor has paused it. None of its clocks counts that time.
+    pub(crate) paused: Duration,
 }
 
 impl Clock {
-    pub(crate) const EXACT: Self =
-        Self { permille: 1000, ahead: Duration::ZERO, step_seconds: 0, suspended: Duration::ZERO };
+    pub(crate) const EXACT: Self = Self {
+        permille: 1000,
+        ahead: Duration::ZERO,
+        step_seconds: 0,
+        suspended: Duration::ZERO,
+        paused: Duration::ZERO,
+    };
 
     /// What the clock `id` of clock_gettime(2) shows.
     pub(crate) fn read(&self, id: libc::clockid_t, now: Duration) -> Duration {
+        let now = now - self.paused;
         let counted = |time: Duration| {
             Duration::from_nanos(time.as_nanos() as u64 * u64::from(self.permille) / 1000)
         };

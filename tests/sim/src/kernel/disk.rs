@@ -96,6 +96,9 @@ impl Stall {
     }
 }
 
+/// Carries out a write in its own way. It gets the path, the file, the offset and the data.
+pub(crate) type FaultyWrite = Box<dyn FnMut(&str, &mut File, u64, &[u8])>;
+
 /// By whole path.
 type Names = BTreeMap<Rc<str>, InodeId>;
 
@@ -108,6 +111,8 @@ pub(crate) struct Disk {
     /// The next direct write to a file whose path contains this text goes to another place in it,
     /// from this offset on.
     pub(crate) misdirects: Option<(&'static str, u64)>,
+    /// It takes the writes to the files whose paths contain this text.
+    pub(crate) faulty_write: Option<(&'static str, FaultyWrite)>,
     /// The next request waits until this time, while others pass it.
     pub(crate) stuck_until: Option<Duration>,
     pub(crate) stall: Option<Stall>,
@@ -133,6 +138,7 @@ impl Disk {
             faults: DiskFaults::default(),
             counts: DiskCounts::default(),
             misdirects: None,
+            faulty_write: None,
             stuck_until: None,
             stall: None,
             names: Names::from([("".into(), InodeId::DIRECTORY)]),
@@ -180,6 +186,14 @@ impl Disk {
 
     pub(crate) fn file(&mut self, inode: InodeId) -> &mut File {
         &mut self.inodes[inode.0]
+    }
+
+    pub(crate) fn write(&mut self, path: &str, inode: InodeId, at: u64, data: &[u8]) {
+        let file = &mut self.inodes[inode.0];
+        match &mut self.faulty_write {
+            Some((text, write)) if path.contains(*text) => write(path, file, at, data),
+            _ => file.write(at, data),
+        }
     }
 
     pub(crate) fn find(&self, path: &str) -> Result<InodeId, Errno> {

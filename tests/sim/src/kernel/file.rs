@@ -26,6 +26,8 @@ pub(crate) struct File {
     pages: BTreeMap<u64, Rc<[u8; PAGE_BYTES as usize]>>,
     /// Pages that take no space.
     holes: BTreeSet<u64>,
+    /// The offsets of the sectors that fail with EIO until they are written again.
+    unreadable: BTreeSet<u64>,
     /// For each page that is not durable, what it had before each change; the durable one first.
     earlier: BTreeMap<u64, Vec<(Version, Page)>>,
     /// The same for the length.
@@ -34,6 +36,11 @@ pub(crate) struct File {
 
 fn pages_of(bytes: Range<u64>) -> Range<u64> {
     bytes.start / PAGE_BYTES..bytes.end.div_ceil(PAGE_BYTES)
+}
+
+/// Where the sector with this byte begins.
+fn sector_of(at: u64) -> u64 {
+    at - at % SECTOR_BYTES as u64
 }
 
 /// Splits a range by page: the page, the range in it, and the range counted from `at`.
@@ -73,7 +80,10 @@ impl File {
     }
 
     pub(crate) fn write(&mut self, at: u64, data: &[u8]) {
-        self.allocate(at..at + data.len() as u64);
+        let end = at + data.len() as u64;
+        self.allocate(at..end);
+        let is_covered = |sector: &u64| at <= *sector && sector + SECTOR_BYTES as u64 <= end;
+        self.unreadable.retain(|sector| !is_covered(sector));
         for (page, inside, part) in pieces(at, data.len()) {
             let data = &data[part];
             if self.pages.contains_key(&page) || data != &ZEROS[..data.len()] {
@@ -93,6 +103,15 @@ impl File {
         if let Some(page) = self.pages.get_mut(&(at / PAGE_BYTES)) {
             Rc::make_mut(page)[(at % PAGE_BYTES) as usize] ^= 1 << bit;
         }
+    }
+
+    /// Makes the sector with this byte a bad one.
+    pub(crate) fn make_unreadable(&mut self, at: u64) {
+        self.unreadable.insert(sector_of(at));
+    }
+
+    pub(crate) fn is_readable(&self, range: Range<u64>) -> bool {
+        self.unreadable.range(sector_of(range.start)..range.end).next().is_none()
     }
 
     pub(crate) fn allocate(&mut self, range: Range<u64>) {
@@ -116,6 +135,7 @@ impl File {
         }
 
         self.holes.split_off(&length.div_ceil(PAGE_BYTES));
+        self.unreadable.split_off(&length);
         self.earlier_lengths.push((self.version, self.length));
         self.length = length;
     }
@@ -179,6 +199,18 @@ mod tests {
         let mut content = [0; 4096];
         assert_eq!(file.read(0, &mut content), 4096);
         content.into_iter().step_by(SECTOR_BYTES).collect()
+    }
+
+    #[test]
+    fn a_bad_sector_fails_until_all_of_it_is_written() {
+        let mut file = File::default();
+        file.write(0, &[1; 4096]);
+        file.make_unreadable(700);
+        assert!(file.is_readable(0..512) && file.is_readable(1024..4096));
+        file.write(0, &[2; 1023]);
+        assert!(!file.is_readable(1023..1024));
+        file.write(512, &[2; 512]);
+        assert!(file.is_readable(0..4096));
     }
 
     #[test]

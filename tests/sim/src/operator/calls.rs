@@ -13,6 +13,10 @@ use std::time::Duration;
 
 /// Pauses between two attempts grow from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// What an invariant promises must happen within this time after its start and after the last
+/// fault. It outlasts the minute for which a file system keeps its garbage.
+const PROMISE_LIMIT: Duration = Duration::from_secs(90);
+const CALM_POLL: Duration = Duration::from_millis(100);
 
 pub(super) struct Calls {
     pub(super) cluster: Rc<Cluster>,
@@ -75,6 +79,35 @@ impl Calls {
     /// Waits for something that the simulation knows by itself.
     pub(super) async fn until(&self, what: &str, holds: impl Fn() -> bool) {
         persist(&self.progress, what, async || holds().then_some(()).ok_or("not yet")).await;
+    }
+
+    pub(super) async fn until_calm(&self) {
+        while self.cluster.calm_since.get().is_none() {
+            tokio::time::sleep(CALM_POLL).await;
+        }
+    }
+
+    /// Runs `work`, whose end `invariant` promises.
+    pub(super) async fn within_limit<T>(
+        &self,
+        invariant: &str,
+        what: &str,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let limit = async {
+            self.until_calm().await;
+            tokio::time::sleep(PROMISE_LIMIT).await;
+        };
+        trace::event(format_args!("STEP {what}"));
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = limit => {
+                let waits = self.progress.waits.take();
+                let space = self.cluster.describe_space();
+                trace::violation(invariant, format!("cannot {what}: waits={waits:?}{space}"))
+            }
+        }
     }
 
     /// A text that ends with a number which no other has.

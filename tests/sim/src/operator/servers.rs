@@ -2,12 +2,13 @@
 
 use super::calls::Calls;
 use crate::cluster::{DATA_DIR, Node, Role};
-use crate::plan::{any, chance, one_of, up_to};
+use crate::plan::{Ending, any, chance, one_of, up_to};
 use crate::{coverage, kernel, trace};
 use anyhow::{Context, ensure};
 use spline_admin::Error;
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::disks::DiskAction;
+use spline_admin::scrub::ChunkserverScrub;
 use spline_admin::states::{CopysetState, MemberRole, ScrubState, WarningKind};
 use spline_mds::Source;
 use spline_types::Level;
@@ -196,6 +197,10 @@ impl Servers {
         }
     }
 
+    pub(super) fn has_lost_disk(&self) -> bool {
+        !self.lost.borrow().is_empty()
+    }
+
     pub(super) async fn give_up(&self, id: u32) {
         self.lost.borrow_mut().push(id);
         let remove = async || match self.calls.mds.lose_chunkserver(id, true).await {
@@ -246,9 +251,9 @@ impl Servers {
     }
 
     /// Has every chunkserver read all its data, repair it, and compare it with its peers'.
-    pub(super) async fn compare_replicas(&self) {
+    pub(super) async fn scrub(&self) -> Vec<ChunkserverScrub> {
         let mds = &self.calls.mds;
-        let compare = async || {
+        let scrub = async || {
             let number = mds.scrub(None, SCRUB_RATE).await?.number;
             let has_ended = async || {
                 let mut scrub = mds.scrub_status().await?;
@@ -260,13 +265,21 @@ impl Servers {
             };
             let scrub = self.calls.persist("finish the scrub", has_ended).await;
             ensure!(scrub.number == number, "a new leader does not know the scrub");
+            Ok(scrub.chunkservers)
+        };
+        self.calls.persist("scrub", scrub).await
+    }
 
-            let reports = scrub.chunkservers;
+    /// Scrubs until all replicas are sound and equal.
+    pub(super) async fn compare_replicas(&self) {
+        let compare = async || {
+            let reports = self.scrub().await;
             // A damaged checksum makes a replica differ until it is repaired.
             // Nobody counts the damage of a replica that is removed before it is checked.
             let has_skipped = reports.iter().any(|it| it.checked_bytes < it.total_bytes);
             let has_damage = reports.iter().any(|report| report.damaged_blocks > 0)
-                || (has_skipped && self.calls.cluster.plan.damages_disks());
+                || (has_skipped && self.calls.cluster.plan.damages_disks())
+                || self.calls.cluster.plan.ends_with(Ending::StaleReplica);
             if !has_damage && reports.iter().any(|report| report.differing_chunks > 0) {
                 trace::violation("replicas_identical", format!("{reports:?}"));
             }
@@ -283,7 +296,7 @@ impl Servers {
             }
 
             // A replica that moves meanwhile is compared the next time.
-            let is_whole = |it: &spline_admin::scrub::ChunkserverScrub| {
+            let is_whole = |it: &ChunkserverScrub| {
                 it.damaged_blocks == it.repaired_blocks
                     && it.differing_chunks + it.uncompared_chunks + it.unread_bytes == 0
             };

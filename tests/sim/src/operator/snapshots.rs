@@ -88,7 +88,7 @@ impl Snapshots {
         let content = guest::read_all(&*engine, self.calls.cluster.plan.defeats_checksums).await;
         engine.close().await;
         content.unwrap_or_else(|fault| {
-            trace::violation("availability", format!("{name} gives {fault:?}"))
+            trace::violation(self.calls.cluster.broken_by(fault), format!("{name} gives {fault:?}"))
         })
     }
 

@@ -20,7 +20,7 @@ use super::servers::Servers;
 use crate::cluster::Node;
 use crate::ownership::{Account, LIMIT_SLOTS, Ownership, PASSING_SLOTS, share};
 use crate::plan::{Scenario, SmallDisks};
-use crate::{coverage, kernel, trace};
+use crate::{coverage, kernel};
 use anyhow::ensure;
 use spline_admin::disks::DiskAction;
 use spline_admin::states::ServerState;
@@ -37,11 +37,7 @@ use tokio::time::sleep;
 pub(super) const TENANT: &str = "limited";
 /// No tenant's volumes come near this size.
 const TENANT_SIZE: ByteSize = ByteSize(1 << 40);
-/// What an invariant promises must happen within this time after its start and after the last
-/// fault. It outlasts the minute for which a file system keeps its garbage.
-const PROMISE_LIMIT: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-const CALM_POLL: Duration = Duration::from_millis(100);
 
 /// The slots of garbage that one step of [`Space::make_garbage`] makes.
 pub(super) const GARBAGE_STEP_SLOTS: u64 = 4;
@@ -51,7 +47,7 @@ const GARBAGE_PERCENTS: [u64; 2] = [85, 115];
 const GARBAGE_PAUSE: Duration = Duration::from_millis(600);
 
 pub(super) struct Space {
-    calls: Rc<Calls>,
+    pub(super) calls: Rc<Calls>,
     pub(super) plan: SmallDisks,
     /// The one that the scenario fills.
     pub(super) account: Account,
@@ -164,34 +160,6 @@ impl Space {
         Ok(lines.join("\n      "))
     }
 
-    pub(super) async fn until_calm(&self) {
-        while self.calls.cluster.calm_since.get().is_none() {
-            sleep(CALM_POLL).await;
-        }
-    }
-
-    /// Runs `work`, whose end `invariant` promises.
-    pub(super) async fn within_limit<T>(
-        &self,
-        invariant: &str,
-        what: &str,
-        work: impl Future<Output = T>,
-    ) -> T {
-        let limit = async {
-            self.until_calm().await;
-            sleep(PROMISE_LIMIT).await;
-        };
-        trace::event(format_args!("STEP {what}"));
-        tokio::select! {
-            biased;
-            done = work => done,
-            () = limit => {
-                let (waits, state) = (self.calls.progress.waits.take(), self.ownership().describe());
-                trace::violation(invariant, format!("can not {what}: waits={waits:?}{state}"))
-            }
-        }
-    }
-
     /// Calls `step` with 0, 1 and so on, until the garbage of those calls would not fit.
     pub(super) async fn make_garbage(&self, step: impl AsyncFnMut(u64)) {
         self.overfill(self.ownership().owned(self.account), step).await;
@@ -203,7 +171,7 @@ impl Space {
         let fills = (used..end).step_by(GARBAGE_STEP_SLOTS as usize);
         for (number, fill) in (0..).zip(fills) {
             if fill >= slow_from {
-                self.until_calm().await;
+                self.calls.until_calm().await;
                 sleep(GARBAGE_PAUSE).await;
             }
             step(number).await;
@@ -225,7 +193,9 @@ impl Space {
             Ok(())
         };
         let shrunk = self.calls.persist("see it shrink", has_shrunk);
-        self.within_limit("deleting_works", &format!("get space back from {name}"), shrunk).await;
+        self.calls
+            .within_limit("deleting_works", &format!("get space back from {name}"), shrunk)
+            .await;
     }
 
     /// Deletes a volume, and waits until its disks have only what users still own.
@@ -258,7 +228,7 @@ impl Space {
             deletion.await;
             self.calls.persist("see the disks get emptier", has_come_back).await;
         };
-        self.within_limit("deleting_works", &what, deleted).await;
+        self.calls.within_limit("deleting_works", &what, deleted).await;
         coverage::add("check.deleted_volume", 1);
     }
 }

@@ -9,7 +9,7 @@ use crate::guest::{Guest, Order};
 use crate::ownership::Account;
 use crate::plan::{any, chance};
 use crate::sectors::{SLOTS, VOLUME_BYTES, Value};
-use crate::volume::Volume;
+use crate::volume::{HEALTHY_IS_READABLE, Volume};
 use crate::{coverage, faults, trace};
 use spline_admin::Error;
 use spline_admin::states::Verdict;
@@ -102,6 +102,12 @@ impl Volumes {
         futures_util::future::join_all(self.all.iter().map(|(_, guest)| self.end(guest, order)))
             .await;
         self.all().for_each(|volume| volume.check());
+    }
+
+    /// The same, with new guests for the volumes that have none. Those make no other requests.
+    pub(super) async fn reopen_and_end_all(&mut self, order: Order) {
+        self.replace_lost_guests();
+        self.end_all(order).await;
     }
 
     pub(super) async fn create(&mut self) -> bool {
@@ -265,6 +271,7 @@ impl Volumes {
     /// must be right outside of the ranges that are reported.
     pub(super) async fn take_verdicts(&mut self, running: &[Rc<Guest>]) {
         let calls = &self.calls;
+        calls.cluster.unreadable_breaks.set(HEALTHY_IS_READABLE);
         for (volume, guest) in &self.all {
             let name = &volume.name;
             let ask = async || calls.mds.losses(name).await;

@@ -49,7 +49,10 @@ pub(super) async fn run(
             Scenario::FullStandby => overtake(operator, space, begin_faults).await,
             _ => interrupt(operator, space, begin_faults).await,
         }
-        space.within_limit("liveness", "bring the standby up to date", operator.catch_up()).await;
+        space
+            .calls
+            .within_limit("liveness", "bring the standby up to date", operator.catch_up())
+            .await;
     };
     space.observe(Box::pin(scenario)).await;
 }
@@ -100,9 +103,9 @@ async fn overtake(operator: &Operator, space: &Space, begin_faults: impl FnOnce(
     calls.persist("resume it", async || calls.mds.resume_mirror(LARGE_MIRROR).await).await;
     begin_faults();
 
-    space.until_calm().await;
+    space.calls.until_calm().await;
     let waits = primary.until_of(LARGE_MIRROR, "see why", |it| it.problem.contains("space"));
-    space.within_limit("background_never_fills", "see the round wait for space", waits).await;
+    space.calls.within_limit("background_never_fills", "see the round wait for space", waits).await;
     for _ in 0..NEW_SLOTS {
         sleep(PAUSE).await;
         guest.grow(1).await;
@@ -133,7 +136,7 @@ async fn see_mirror_go_on(operator: &Operator, space: &Space) {
         wait_for_point(operator).await;
         operator.verify(LARGE_MIRROR).await;
     };
-    space.within_limit("liveness", "mirror the large volume again", verified).await;
+    space.calls.within_limit("liveness", "mirror the large volume again", verified).await;
 }
 
 /// Waits until the standby of the large mirror has a point from after this call.
@@ -167,6 +170,6 @@ async fn interrupt(operator: &Operator, space: &Space, begin_faults: impl FnOnce
     workers.iter().for_each(|worker| worker.release());
 
     operator.write().await;
-    space.until_calm().await;
+    space.calls.until_calm().await;
     filler.close().await;
 }

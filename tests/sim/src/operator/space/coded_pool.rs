@@ -28,7 +28,7 @@ pub(super) async fn fill(space: &Space, servers: &Servers, begin_faults: impl Fn
             trace::violation("availability", format!("a full pool refuses an overwrite{state}"));
         }
     };
-    space.within_limit("availability", "overwrite a full pool", overwrites).await;
+    space.calls.within_limit("availability", "overwrite a full pool", overwrites).await;
     coverage::add("check.overwrite_when_full", 1);
 
     if chance(0.3) {
@@ -72,7 +72,8 @@ async fn see_coded(space: &Space, filler: &Filler) {
 async fn replace_disk(space: &Space, servers: &Servers) {
     // A follower that lags now would be a second loss, and may have no room to catch up.
     tokio::time::sleep(REPORT_TIME).await;
-    let outage = space.within_limit("stripes_heal", "stop a disk", servers.stop_victim()).await;
+    let outage =
+        space.calls.within_limit("stripes_heal", "stop a disk", servers.stop_victim()).await;
     servers.replace(outage).await;
-    space.within_limit("stripes_heal", "rebuild", servers.wait_until_healthy()).await;
+    space.calls.within_limit("stripes_heal", "rebuild", servers.wait_until_healthy()).await;
 }

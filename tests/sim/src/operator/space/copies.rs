@@ -90,7 +90,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
     if is_overtaken {
         ballast.grow(share(BALLAST_PERCENT - SOURCE_PERCENT)).await;
     }
-    space.until_calm().await;
+    space.calls.until_calm().await;
     for _ in 0..NEW_SLOTS {
         sleep(PAUSE).await;
         ballast.grow(1).await;
@@ -106,7 +106,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
         }
         wait_until_flat(calls, &name).await;
     };
-    space.within_limit("liveness", "finish a copy that fits now", finished).await;
+    space.calls.within_limit("liveness", "finish a copy that fits now", finished).await;
     coverage::add(&format!("check.{way:?}"), 1);
 
     let invariant = if way == Way::Restore { "backup_restores" } else { "clone_is_its_model" };

@@ -58,7 +58,7 @@ pub(super) async fn let_die(space: &Space, servers: &Servers, begin_faults: impl
     begin_faults();
     full.filler.take_all_space().await;
 
-    let outage = space.within_limit("catches_up", "stop a disk", servers.stop_victim()).await;
+    let outage = space.calls.within_limit("catches_up", "stop a disk", servers.stop_victim()).await;
     if chance(0.5) {
         servers.give_up(outage.id).await;
     }
@@ -134,8 +134,8 @@ async fn see_caught_up(space: &Space, servers: &Servers) {
         Ok(())
     };
 
-    space.until_calm().await;
+    space.calls.until_calm().await;
     let caught_up = space.calls.persist("see whole replicas of one size", has_caught_up);
-    space.within_limit("catches_up", "catch up", caught_up).await;
+    space.calls.within_limit("catches_up", "catch up", caught_up).await;
     coverage::add("check.caught_up", 1);
 }

@@ -73,7 +73,7 @@ impl<'a> FileSystem<'a> {
     /// Runs a write, which may be refused but must not hang. Returns whether it has succeeded.
     async fn write(&self, what: &str, write: impl Future<Output = bool>) -> bool {
         let Space { calls, account, .. } = self.space;
-        let is_written = self.space.within_limit("deleting_works", what, write).await;
+        let is_written = self.space.calls.within_limit("deleting_works", what, write).await;
         if !is_written {
             let what = format!("a program that wants to {what}");
             ownership::judge_refusal(&calls.cluster, *account, what);
@@ -89,8 +89,8 @@ impl<'a> FileSystem<'a> {
 
     async fn check(self) {
         let calls = &self.space.calls;
-        self.space.until_calm().await;
-        self.space.within_limit("liveness", "read all files", self.files.check()).await;
+        self.space.calls.until_calm().await;
+        self.space.calls.within_limit("liveness", "read all files", self.files.check()).await;
         unmount(calls, &self.mount).await;
         run_checker(calls, &cut(calls, &self.name).await).await;
     }
@@ -137,12 +137,12 @@ pub(super) async fn run_out_of_space(space: &Space, begin_faults: impl FnOnce())
     while added < NEW_FILES_MAX && file_system.add_file().await {
         added += 1;
     }
-    space.within_limit("deleting_works", "list and read all files", files.check()).await;
-    space.within_limit("deleting_works", "remove all files", files.remove_all()).await;
+    space.calls.within_limit("deleting_works", "list and read all files", files.check()).await;
+    space.calls.within_limit("deleting_works", "remove all files", files.remove_all()).await;
     if let Some(snapshot) = snapshot {
         let delete = async || calls.mds.delete_snapshot(snapshot.as_str()).await;
         let deleted = calls.persist("delete the snapshot", delete);
-        space.within_limit("deleting_works", &format!("delete {snapshot}"), deleted).await;
+        space.calls.within_limit("deleting_works", &format!("delete {snapshot}"), deleted).await;
     }
     // The other half is for what journal and database have taken since.
     space.see_shrink(name, file_system.slots - FILES * FILE_SLOTS / 2).await;

@@ -66,7 +66,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
         Box::pin(overtake(space, &gateway, begin_faults)).await;
         Box::pin(finish(space, &gateway, || {})).await;
     }
-    space.within_limit("liveness", "stop the gateway of the moves", gateway.stop()).await;
+    space.calls.within_limit("liveness", "stop the gateway of the moves", gateway.stop()).await;
 }
 
 /// Begins or repeats a move, or sets its rate.
@@ -116,7 +116,7 @@ async fn finish(space: &Space, gateway: &InProcessGateway, begin_faults: impl Fn
         bail!("{:?}", volume.moving)
     };
     let what = format!("move {name}");
-    let moved = space.within_limit("liveness", &what, calls.persist(&what, has_moved));
+    let moved = space.calls.within_limit("liveness", &what, calls.persist(&what, has_moved));
     guest.run_beside(SMALL.busy_parts, moved).await;
     coverage::add("check.Move", 1);
 }
@@ -133,9 +133,9 @@ async fn overtake(space: &Space, gateway: &InProcessGateway, begin_faults: impl 
     let work = async {
         let admit = async || start(calls, &name, MOVE_RATE_MIN).await;
         let what = format!("begin to move {name}");
-        space.within_limit("liveness", &what, calls.persist(&what, admit)).await;
+        space.calls.within_limit("liveness", &what, calls.persist(&what, admit)).await;
         ballast.grow(lack_to(share(ADMITTED_PERCENT) - shape.parts)).await;
-        space.until_calm().await;
+        space.calls.until_calm().await;
         see_copy_hold(space, &name, shape.busy_parts).await;
 
         ballast.grow(lack_to(share(BACKGROUND_PERCENT) - shape.busy_parts)).await;
@@ -170,7 +170,7 @@ async fn see_copy_hold(space: &Space, name: &VolumeName, slots: u64) {
         Ok(())
     };
     let what = format!("see the copy of {name} grow");
-    space.within_limit("liveness", &what, calls.persist(&what, holds)).await;
+    space.calls.within_limit("liveness", &what, calls.persist(&what, holds)).await;
 }
 
 /// Waits until a move has ended without a switch, and its copy holds nothing.
@@ -187,7 +187,10 @@ async fn see_give_way(space: &Space, name: &VolumeName) {
         Ok(())
     };
     let what = format!("see the move of {name} give way");
-    space.within_limit("background_never_fills", &what, calls.persist(&what, has_given_way)).await;
+    space
+        .calls
+        .within_limit("background_never_fills", &what, calls.persist(&what, has_given_way))
+        .await;
     coverage::add("check.move_gave_way", 1);
 }
 

@@ -32,7 +32,7 @@ impl FullVolume {
     /// Checks `deleting_works`. Most runs discard and delete the snapshot before the volume goes.
     pub(super) async fn empty(self, space: &Space) {
         let (Self { filler, snapshot }, calls) = (self, &space.calls);
-        space.within_limit("deleting_works", "read a full volume", filler.check()).await;
+        space.calls.within_limit("deleting_works", "read a full volume", filler.check()).await;
 
         if chance(0.7) {
             let end = filler.end();
@@ -43,7 +43,10 @@ impl FullVolume {
                 let delete = async || calls.mds.delete_snapshot(snapshot.as_str()).await;
                 calls.persist(&format!("delete {snapshot}"), delete).await;
             };
-            space.within_limit("deleting_works", "discard, and delete a snapshot", deleted).await;
+            space
+                .calls
+                .within_limit("deleting_works", "discard, and delete a snapshot", deleted)
+                .await;
             space.see_shrink(&filler.name, filler.slots() + MAP_SLOTS).await;
             filler.check().await;
             coverage::add("check.discard_when_full", 1);
@@ -75,7 +78,10 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
         neighbour.check_copy(&clone, "clone_is_its_model").await;
         neighbour.close().await;
     };
-    space.within_limit("full_is_local", "write, cut and flatten beside a full one", work).await;
+    space
+        .calls
+        .within_limit("full_is_local", "write, cut and flatten beside a full one", work)
+        .await;
     coverage::add("check.full_neighbour", 1);
 
     full.empty(space).await;

@@ -35,7 +35,7 @@ pub(super) async fn run(space: &Space, servers: &Servers, begin_faults: impl FnO
         begin_faults();
     };
     let restored = Box::pin(servers.restore_metadata_after(after_backup));
-    space.within_limit("liveness", "restore the metadata of a full cluster", restored).await;
+    space.calls.within_limit("liveness", "restore the metadata of a full cluster", restored).await;
 
     let unknown = unknown.expect("it was made before the restore");
     if chance(0.5) {

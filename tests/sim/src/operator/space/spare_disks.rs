@@ -28,9 +28,9 @@ pub(super) async fn run(space: &Space, servers: &Servers, begin_faults: impl FnO
         leave_with_room(space, servers, begin_faults).await
     };
 
-    space.until_calm().await;
+    space.calls.until_calm().await;
     let has_left = see_without_replicas(space, servers, servers.victim());
-    space.within_limit("catches_up", "move the replicas to other disks", has_left).await;
+    space.calls.within_limit("catches_up", "move the replicas to other disks", has_left).await;
     filler.close().await;
 }
 
@@ -42,7 +42,7 @@ async fn leave_with_room(space: &Space, servers: &Servers, begin_faults: impl Fn
     } else {
         begin_faults();
         let drain = space.mark(servers.victim(), DiskAction::Drain);
-        space.within_limit("catches_up", "begin a drain that fits", drain).await;
+        space.calls.within_limit("catches_up", "begin a drain that fits", drain).await;
         coverage::add("check.drain_to_small_disk", 1);
     }
     keep_writing(space, &filler).await;
@@ -75,14 +75,14 @@ async fn lose_without_room(
     lose_victim(space, servers, begin_faults).await;
     keep_writing(space, &filler).await;
 
-    space.until_calm().await;
+    space.calls.until_calm().await;
     let says_so = async || {
         let warnings = calls.mds.status().await?.warnings;
         ensure!(warnings.iter().any(|it| it.kind.as_str() == "no_room"), "{warnings:?}");
         Ok(())
     };
     let is_told = calls.persist("see the warning no_room", says_so);
-    space.within_limit("catches_up", "learn that the rebuild has no room", is_told).await;
+    space.calls.within_limit("catches_up", "learn that the rebuild has no room", is_told).await;
     coverage::add("check.no_room", 1);
 
     keep_writing(space, &filler).await;
@@ -94,7 +94,7 @@ async fn lose_without_room(
 async fn lose_victim(space: &Space, servers: &Servers, begin_faults: impl FnOnce()) {
     let outage = servers.stop_victim().await;
     begin_faults();
-    space.within_limit("catches_up", "give a disk up", servers.give_up(outage.id)).await;
+    space.calls.within_limit("catches_up", "give a disk up", servers.give_up(outage.id)).await;
 }
 
 /// Allows no refusal, even if users own more than a small disk holds.

@@ -30,7 +30,7 @@ pub(super) async fn run(space: &Space, begin_faults: impl FnOnce()) {
     let filler = space.fill_to(0).await;
     begin_faults();
     filler.grow(share(HARMLESS_PERCENT - NEWER_PERCENT)).await;
-    space.until_calm().await;
+    space.calls.until_calm().await;
     check_kept(space, &[&older, &newer]).await;
 
     let step = async |_: u64| {
