@@ -306,7 +306,10 @@ impl Faults {
 
             let parts: Vec<_> = targets.iter().map(|node| (node.machine, fault.part())).collect();
             self.busy.borrow_mut().extend(&parts);
-            self.wait_for_activity(first);
+            let hits_data_at_rest = matches!(fault, Fault::BadSector | Fault::BitRot);
+            if !hits_data_at_rest || self.cluster.plan.sick_disks.is_none() {
+                self.wait_for_activity(first);
+            }
             if !self.cluster.are_faults_paused.get() {
                 self.cluster.faults_under_way.update(|count| count + 1);
                 self.inject(fault, &targets);

@@ -310,6 +310,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
         ballast::write_again(&calls, &volumes).await;
         coverage::add("check.write_after_full_disk", 1);
     }
+    // The wait for space would take half of such a run.
+    if plan.sick_disks.is_some() && !plan.trims {
+        return calls.until("finish the audits of slots", slot_audit::have_all_ended).await;
+    }
     // Snapshots would hold what is discarded.
     if plan.trims && !snapshots.were_cut {
         volumes.reopen_and_end_all(Order::Trim).await;

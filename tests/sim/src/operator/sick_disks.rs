@@ -27,11 +27,13 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// Loses a disk or damages its log, once in a run. Other faults pause meanwhile, because the only
 /// sound copy of a block may be on that disk until all replicas have caught up.
 pub(super) async fn lose_disk_once(calls: &Calls, servers: &Servers) -> bool {
-    if servers.has_lost_disk() {
+    let cluster = &calls.cluster;
+    // At the start there is no damage yet.
+    sleep(cluster.plan.duration / 3).await;
+    if servers.has_lost_disk() || cluster.calm_since.get().is_some() {
         return false;
     }
 
-    let cluster = &calls.cluster;
     cluster.are_faults_paused.set(true);
     calls.until("pause the faults", || cluster.faults_under_way.get() == 0).await;
     let is_lost = lose_disk(calls, servers).await;

@@ -107,8 +107,8 @@ impl Plan {
         use {Fault::*, Step::*};
         let millis = Duration::from_millis;
         let damage = mixture(&[BadSector, BadSector, BitRot, LostWrite, MisdirectedWrite]);
-        let mut others = mixture(&[Kill, Stop, PowerCut, Blackout, Isolation, SlowDisk, Reset]);
-        others.truncate(damage.len());
+        let kinds = mixture(&[Kill, Stop, PowerCut, Blackout, Isolation, SlowDisk, Reset]);
+        let mut others = Vec::from_iter(damage.iter().step_by(2).map(|_| one_of(&kinds)));
         let mut volume_steps =
             mixture(&[Create, Snapshot, ReadSnapshot, DeleteSnapshot, RollBack, Clone, Flatten]);
 
@@ -128,15 +128,14 @@ impl Plan {
             copysets: one_of(&[1, 1, 2]),
             level: Level::newest().get(),
             checkpoint_log: one_of(&["64K", "64K", "256K", "2M"]),
-            faults_at_once: draw(2..=3),
+            faults_at_once: draw(3..=5),
             stalls: one_of(&[0.0, 0.0, 0.3]),
-            fault_pause_max: millis(one_of(&[500, 1500])),
+            fault_pause_max: millis(one_of(&[400, 1200])),
             fault_time_max: millis(one_of(&[500, 2000])),
             step_pause_max: millis(one_of(&[1000, 2000])),
             burst_max: one_of(&[4, 12]),
             burst_pause_max: millis(if codes { 3000 } else { one_of(&[300, 1000]) }),
             whole_blocks: false,
-            trims: false,
             codes,
             faults: [damage, others].concat(),
             volume_steps,
