@@ -123,7 +123,7 @@ groups:
           runbook: monitoring.md#splinewritesrefused
 
       - alert: SplineLastReplica
-        expr: max by (cluster) (spline_warning{kind=~"last_replica|last_shards|shards_unavailable"}) == 1
+        expr: max by (cluster) (spline_warning{kind=~"last_replica|last_shards|shards_unavailable|shards_on_one_host"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -168,7 +168,7 @@ groups:
             unless spline_warning{kind=~"backup_unserved|backup_damaged|backup_mismatch|task_failed|schedule_failed|schedule_stale|no_worker"}
             unless spline_warning{kind=~"copied_key|open|plain|key_missing"}
             unless spline_warning{kind=~"split_brain|maintenance"}
-            unless spline_warning{kind=~"last_shards|shards_unavailable|stripes_damaged"}
+            unless spline_warning{kind=~"last_shards|shards_unavailable|shards_on_one_host|stripes_damaged"}
             unless spline_warning{kind=~"file_system_unserved|mounts_waiting|file_system_full|file_system_tier|file_server_down|no_file_server"}
           ) == 1
         for: 15m

@@ -33,7 +33,7 @@ fn describe(pools: &[Pool]) -> String {
         "full in",
     ];
     if has_coding {
-        titles.extend(["coded", "saved"]);
+        titles.extend(["coded", "saved", "waste"]);
     }
 
     let row = |pool: &Pool| {
@@ -52,12 +52,17 @@ fn describe(pools: &[Pool]) -> String {
         let first = [pool.name.clone(), pool.class.clone(), pool.replicas.to_string()];
         let bytes = bytes.map(|bytes| ByteSize(bytes).to_string());
         let full_in = pool.full_in_seconds.map_or_else(|| "-".to_owned(), rough_duration);
-        let coding = [pool.coded_bytes, pool.saved_bytes].map(|bytes| ByteSize(bytes).to_string());
+        let coding = [pool.coded_bytes, pool.saved_bytes, pool.coded_waste_bytes];
+        let coding = coding.map(|bytes| ByteSize(bytes).to_string());
         first.into_iter().chain(bytes).chain([full_in]).chain(coding).take(titles.len()).collect()
     };
 
     let numbers = Vec::from_iter(2..titles.len());
-    let text = table(&titles, &numbers, pools.iter().map(row));
+    let mut text = table(&titles, &numbers, pools.iter().map(row));
+    for pool in pools {
+        let survival = super::pool::survival(pool);
+        text.extend(survival.map(|it| format!("the coded data of pool {} {it}\n", pool.name)));
+    }
     pools.iter().flat_map(remarks).fold(text, |text, remark| format!("{text}! {remark}\n"))
 }
 

@@ -122,6 +122,13 @@ impl MdsClient {
         }
     }
 
+    /// Refuses if data may need a device with the data of these chunkservers, and perhaps of
+    /// others. Changes nothing.
+    pub async fn check_wipe(&self, chunkservers: &[u32], may_have_others: bool) -> Result<()> {
+        let request = pb::CheckWipeRequest { chunkservers: chunkservers.to_vec(), may_have_others };
+        self.query(pb::disks::CheckWipe, request).await.map(drop)
+    }
+
     /// The chunkservers that `what` names, or all. Others that were not heard `within` this time
     /// count as stopped.
     pub async fn disks(&self, what: Option<&str>, within: Option<Duration>) -> Result<Disks> {

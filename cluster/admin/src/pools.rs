@@ -68,6 +68,12 @@ plain_message! {
     pub coded_bytes: u64,
     /// The raw bytes that coding saves. `usable_bytes` grows with them.
     pub saved_bytes: u64,
+    /// The raw bytes of stripes that hold discarded or overwritten blocks.
+    pub coded_waste_bytes: u64,
+    /// Coded data survives the loss of any so many devices. Several chunkservers may share one.
+    pub coded_survives_disks: Option<u32>,
+    /// Coded data survives the loss of any so many hosts.
+    pub coded_survives_hosts: Option<u32>,
 }
 
 plain_message!(Quota {

@@ -50,7 +50,26 @@ pub struct Losses {
     pub ranges: Vec<LostRange>,
 }
 
+/// What the metadata alone tells about coded data without some hosts.
+#[derive(Clone, Debug, Default)]
+pub struct ShardCount {
+    /// The copysets that have shards.
+    pub coded_copysets: u32,
+    /// Those of them that keep fewer than four.
+    pub copysets_without_shards: u32,
+    /// The volumes that may have coded data there, for people; empty if there are none.
+    pub volumes: String,
+}
+
 impl MdsClient {
+    /// Counts the shards that are left without these hosts. It needs no leader.
+    pub async fn count_shards(&self, lost_hosts: Vec<String>) -> Result<ShardCount> {
+        let reply = self.query(pb::salvage::CountShards, pb::CountShardsRequest { lost_hosts });
+        let pb::CountShardsReply { coded_copysets, copysets_without_shards, volumes } =
+            reply.await?;
+        Ok(ShardCount { coded_copysets, copysets_without_shards, volumes })
+    }
+
     /// Salvages the copysets that have no quorum without these chunkservers. Unless it is
     /// `confirmed`, nothing is changed.
     pub async fn salvage(&self, chunkservers: &[u32], confirmed: bool) -> Result<Salvage> {

@@ -73,7 +73,6 @@ states! {
     /// Those kinds of warnings on which programs act.
     WarningKind {
         Recovering = "recovering", GuestWaits = "guest_waits", TrashPurged = "trash_purged",
-        ShardsUnavailable = "shards_unavailable",
     }
     /// The part of a metadata server in its group.
     MemberRole { Leader = "leader", Follower = "follower", Learner = "learner" }
@@ -85,10 +84,10 @@ states! {
     ScrubState {
         Waiting = "waiting", Checking = "checking", Done = "done", Down = "down", Old = "old",
     }
-    /// The health of a volume's worst copyset.
+    /// How safe the data of a volume is.
     VolumeHealth {
         Healthy = "healthy", Degraded = "degraded", LastReplica = "last_replica",
-        Unavailable = "unavailable", Unknown = "unknown",
+        Damaged = "damaged", Unavailable = "unavailable", Unknown = "unknown",
     }
     /// Whether a volume is deleted.
     VolumeState { Active = "active", Trash = "trash", Deleted = "deleted" }

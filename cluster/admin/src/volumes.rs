@@ -84,7 +84,7 @@ plain_message! {
     pub move_in_doubt: bool,
     /// Set during a move that keeps its name.
     pub moving: Option<RunningMove> = message.moving.map(Into::into),
-    /// That of its worst copyset: `healthy`, `degraded`, `last_replica`, `unavailable`, or
+    /// That of its worst part: `healthy`, `degraded`, `last_replica`, `damaged`, `unavailable`, or
     /// `unknown`.
     pub health: VolumeHealth as String = text_or(message.health, "unknown").into(),
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.

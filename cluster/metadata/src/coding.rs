@@ -110,6 +110,11 @@ impl MetaState {
             )));
         };
 
+        if let Some(adopted) = change.adopted {
+            self.require_level(Level::BLOCK_REPAIR, "the adoption of shards")?;
+            row.shards.table.shards = Some(adopted);
+            row.shards.written_off.retain(|shard| adopted.contains(shard));
+        }
         row.shards.change = Some(change);
         self.put_copyset(id, row);
         Ok(())

@@ -204,8 +204,14 @@ impl MetaState {
 
     fn record_loss(&mut self, VolumeLoss { volume: id, loss }: &VolumeLoss) {
         let Some(mut volume) = self.owner(*id).cloned() else { return };
-        let mut all = volume.unaccepted_loss().cloned().unwrap_or_default();
+        let first = Loss { verdict: loss.verdict, ..Loss::default() };
+        let mut all = volume.unaccepted_loss().cloned().unwrap_or(first);
+        let vaguest = all.verdict.max(loss.verdict);
         all.add(loss);
+        if self.level() < Level::BLOCK_REPAIR {
+            // Metadata servers of that level must come to the same row.
+            all.verdict = vaguest;
+        }
         // The gaps of a lost flatten stay when that loss is accepted.
         all.keeps_flatten = loss.keeps_flatten && !volume.has_zero_gaps();
 

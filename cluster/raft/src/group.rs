@@ -4,6 +4,7 @@
 //! Used by the chunkserver's copysets and by the metadata server. `acked_is_durable`: when a
 //! proposal is answered, a majority has it on disk.
 
+mod log_tail;
 mod reads;
 
 pub use reads::{Leadership, ReadLease};

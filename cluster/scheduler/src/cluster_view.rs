@@ -3,6 +3,7 @@
 use super::projected_load::REPLICA_BYTES;
 use crate::copyset_members::Site;
 use crate::salvage_plan::TERM_STEP;
+use crate::survival::Place;
 use crate::topology::{ServerState, ShardState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::coding::Shards;
@@ -58,6 +59,8 @@ pub struct ServerView {
     pub missed_by: usize,
     /// Its host, see [`MetaState::hosts_by_chunkserver`].
     pub host: String,
+    /// Its device on that host; empty if that is unknown.
+    pub device: String,
     /// Time since it joined the cluster.
     pub age: Duration,
     /// Bytes that chunks may take in all.
@@ -217,6 +220,11 @@ impl ServerView {
         self.takes_replicas() && !self.is_demoted
     }
 
+    /// Where its shards lie.
+    pub(crate) fn place(&self) -> Place<'_> {
+        Place { host: &self.host, device: &self.device }
+    }
+
     /// The chunkserver as a member of new copysets.
     pub(crate) fn site(&self, id: ChunkserverId) -> Site {
         Site { id, zone: self.zone.clone(), host: self.host.clone() }
@@ -252,6 +260,7 @@ impl ServerView {
             zone: server.zone.clone(),
             pool,
             host: host.to_owned(),
+            device: topology.device(id).to_owned(),
             state: server_state(server.gone, topology.can_store(id, now)),
             silent_for: hangs_for.unwrap_or(topology.silent_for(id, now).max(logged)),
             is_demoted: topology.demotion(id, now).is_some(),

@@ -67,12 +67,13 @@ impl<'a> Domains<'a> {
 }
 
 /// Most shards of a copyset on one host or in one zone: as many as may be lost.
-const SHARDS_TOGETHER_MAX: usize = SHARDS - DATA_FRAGMENTS;
+pub const SHARDS_TOGETHER_MAX: usize = SHARDS - DATA_FRAGMENTS;
 
 /// With how many other shards of its copyset a shard fails together. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {
     on_host: usize,
+    on_device: usize,
     in_zone: usize,
 }
 
@@ -88,25 +89,50 @@ pub(super) struct ShardDomains<'a> {
     view: &'a View,
     pub(super) hosts: usize,
     pub(super) zones: usize,
+    devices: usize,
 }
 
 impl<'a> ShardDomains<'a> {
     pub(super) fn new(view: &'a View) -> Self {
         let count = |of: fn(&ServerView) -> &str| set_of(lasting(view).map(of)).len();
-        Self { view, hosts: count(|it| &it.host), zones: count(|it| &it.zone) }
+        let devices = set_of(lasting(view).map(ServerView::place)).len();
+        Self { view, hosts: count(|it| &it.host), zones: count(|it| &it.zone), devices }
+    }
+
+    /// The chunkservers that may get shards, now or when they are up again.
+    pub(super) fn servers(self) -> impl Iterator<Item = &'a ServerView> {
+        lasting(self.view)
+    }
+
+    /// The least crowded disks for the shards of one copyset; fewer than six if they do not fit.
+    pub(super) fn best_disks(self) -> Vec<ChunkserverId> {
+        let mut chosen = Vec::new();
+        while chosen.len() < SHARDS {
+            let free =
+                self.view.servers.iter().filter(|(id, it)| lasts(it) && !chosen.contains(*id));
+            let ranked = free.map(|(id, _)| (self.crowding(*id, &chosen), *id));
+            let Some((_, best)) = ranked.filter(|(it, _)| it.is_allowed()).min() else { break };
+            chosen.push(best);
+        }
+        chosen
     }
 
     /// That of a shard on `id`. On a single host, as in a trial, only the zones count.
     pub(super) fn crowding(self, id: ChunkserverId, others: &[ChunkserverId]) -> Crowding {
         let Some(server) = self.view.servers.get(&id) else { return Crowding::default() };
         let others = || others.iter().filter_map(|other| self.view.servers.get(other));
+        let may_share_device = |other: &&ServerView| {
+            let is_unknown = other.device.is_empty() || server.device.is_empty();
+            other.host == server.host && (is_unknown || other.device == server.device)
+        };
         Crowding {
+            on_device: others().filter(may_share_device).count(),
             on_host: others().filter(|it| self.hosts > 1 && it.host == server.host).count(),
             in_zone: others().filter(|it| it.zone == server.zone).count(),
         }
     }
 
-    /// Whether shards on these disks use fewer hosts or zones than they could, or too few.
+    /// Whether shards on these disks use fewer devices, hosts or zones than they could, or too few.
     pub(super) fn are_crowded(self, disks: &[ChunkserverId]) -> bool {
         let servers = || disks.iter().filter_map(|id| self.view.servers.get(id));
         let is_crowded = |all: usize, of: fn(&ServerView) -> &str| {
@@ -114,11 +140,17 @@ impl<'a> ShardDomains<'a> {
             set_of(servers().map(of)).len() < all.min(SHARDS)
                 || (all > 1 && servers().any(|it| together(it) > SHARDS_TOGETHER_MAX))
         };
-        is_crowded(self.hosts, |it| &it.host) || is_crowded(self.zones, |it| &it.zone)
+        set_of(servers().map(ServerView::place)).len() < self.devices.min(SHARDS)
+            || is_crowded(self.hosts, |it| &it.host)
+            || is_crowded(self.zones, |it| &it.zone)
     }
 }
 
 /// One that is down counts: replicas must not crowd on a host just because another one is away.
 fn lasting(view: &View) -> impl Iterator<Item = &ServerView> {
-    view.servers.values().filter(|server| server.state != ServerState::Gone && !server.is_draining)
+    view.servers.values().filter(|server| lasts(server))
+}
+
+fn lasts(server: &ServerView) -> bool {
+    server.state != ServerState::Gone && !server.is_draining
 }

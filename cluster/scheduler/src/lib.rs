@@ -16,7 +16,8 @@
 //!
 //! They run once for each pool, on a view of that pool alone. [`pool_space`] sums up its space,
 //! [`disk_space`] tells what holds a disk, [`pool_growth`] when the pool will be full, [`room`]
-//! what may still be taken, and [`trash_purge`] makes room in it.
+//! what may still be taken, and [`trash_purge`] makes room in it. [`survival`] tells which losses
+//! its coded data survives.
 
 mod cancellation;
 pub mod change_progress;
@@ -47,6 +48,7 @@ pub(crate) mod segment_copysets;
 pub mod settings;
 pub mod shard_placement;
 mod stale_replicas;
+pub mod survival;
 pub mod topology;
 pub mod trash_purge;
 

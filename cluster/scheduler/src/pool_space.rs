@@ -6,6 +6,7 @@
 use crate::copyset_members::{has_enough, usable_weight};
 use crate::disk_space::{Holders, replica_bytes, transfer_bytes};
 use crate::settings::Settings;
+use crate::survival::Survival;
 use crate::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::record::pools::Pool;
@@ -13,7 +14,7 @@ use spline_types::coding::SHARDS;
 use spline_types::ordered::{map_of, set_of};
 use spline_types::space::Fill;
 use spline_types::{ChunkserverId, CopysetId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// From here on a pool gets a warning, while there is still time to order disks.
@@ -51,6 +52,16 @@ pub struct Space {
     pub saved: u64,
     /// The raw bytes that it takes in addition, where overwritten stripes save nothing.
     pub overhead: u64,
+    /// The raw bytes of its stripes that hold blocks which were discarded or overwritten.
+    pub waste: u64,
+    /// The raw bytes of deleted stripes that wait for the chunkservers `held_back_by`.
+    pub held_back: u64,
+    /// Those chunkservers, all of which are down.
+    pub held_back_by: BTreeSet<ChunkserverId>,
+    /// Which losses its coded data survives. It is `None` at first, like the next.
+    pub survival: Option<Survival>,
+    /// See [`crate::survival::coding_limit`].
+    pub coding_limit: Option<u64>,
     /// The part of `used` which only snapshots hold.
     pub snapshots: u64,
     /// The part which volumes in the trash hold, with their snapshots.
@@ -104,6 +115,7 @@ impl Space {
             space.copysets += 1;
             space.used = space.used.saturating_add(topology.stored_of(id));
             space.count_stripes(topology, id);
+            space.count_dead_stripes(topology, id, now);
             space.snapshots = space.snapshots.saturating_add(topology.snapshot_bytes_of(id));
             space.is_complete &= copyset.chunks == 0 || topology.knows_usage(id);
 
@@ -133,6 +145,18 @@ impl Space {
         self.overhead = self.overhead.saturating_add(overhead);
         self.usable =
             self.usable.saturating_add(saved / replicas).saturating_sub(overhead / replicas);
+    }
+
+    fn count_dead_stripes(&mut self, topology: &Topology, id: CopysetId, now: Instant) {
+        let Some(report) = topology.coding(id) else { return };
+        self.waste = self.waste.saturating_add(report.waste_bytes);
+
+        let is_down = |id: &&ChunkserverId| !topology.can_store(**id, now);
+        let down = Vec::from_iter(report.held_back_by.iter().filter(is_down));
+        if report.held_back_bytes > 0 && !down.is_empty() && !topology.is_starting(now) {
+            self.held_back = self.held_back.saturating_add(report.held_back_bytes);
+            self.held_back_by.extend(down);
+        }
     }
 
     fn copies(&self) -> u64 {

@@ -138,11 +138,30 @@ fn may_move_shards(
     Ok(())
 }
 
-/// Checks that no copyset has its majority on one host of these chunkservers.
+/// Checks that no copyset has its majority on one host of these chunkservers, and that its coded
+/// data can be read without them.
 ///
 /// # Errors
-/// Names the host.
+/// Names the host, or the shards that are missing.
 pub fn may_maintain(view: &View, servers: &[ChunkserverId]) -> Result<(), String> {
+    for CopysetView { id, shards, .. } in view.copysets.iter().filter(|_| view.is_complete) {
+        let table = shards.row.table;
+        let stops = |shard: ShardId| servers.contains(&shard.chunkserver) && shards.serves(shard);
+        let is_away = |shard: ShardId| stops(shard) || !shards.serves(shard);
+        if shards.may_have_stripes
+            && table.iter().any(stops)
+            && !table.can_spare(is_away, |shard| shards.is_lost(shard))
+        {
+            let away = table.iter().filter(|it| is_away(*it)).map(|it| it.chunkserver.to_string());
+            return Err(format!(
+                "a copyset would have fewer than four shards: start the chunkservers that are \
+                 down, or wait until spline cluster status shows that their shards are rebuilt or \
+                 moved: copyset={id} away={}",
+                Vec::from_iter(away).join(",")
+            ));
+        }
+    }
+
     let hosts = set_of(servers.iter().filter_map(|id| Some(&view.servers.get(id)?.host)));
     for host in hosts {
         let is_there = |id: &&ChunkserverId| {

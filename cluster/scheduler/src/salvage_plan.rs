@@ -1,15 +1,18 @@
 //! Decides which copysets must be salvaged, and which replica survives in each. Pure.
 
+mod data_losses;
+
+pub use data_losses::{DataLoss, DataLosses};
+
 use super::completeness::Completeness;
-use super::topology::{ShardState, Topology};
+use super::topology::Topology;
 use spline_metadata::MetaState;
 use spline_metadata::command::salvage::Restart;
 use spline_metadata::record::Copyset;
 use spline_metadata::record::is_majority;
 use spline_metadata::record::salvage::{Stamp, Start};
 use spline_metadata::refusal::Refusal;
-use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardId};
-use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId, VolumeId};
+use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -20,18 +23,6 @@ pub const TERM_STEP: u64 = 1 << 32;
 
 /// The copysets that have no quorum without the lost chunkservers.
 pub type Plan = BTreeMap<CopysetId, PlannedRestart>;
-
-/// The copysets whose stripes have too few shards without the lost chunkservers.
-pub type LostStripes = BTreeMap<CopysetId, LostShards>;
-
-/// What one of those has lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LostShards {
-    /// The shards to write off.
-    pub shards: Vec<ShardId>,
-    /// The volumes with coded data there; `None` if any may have some.
-    pub volumes: Option<Vec<VolumeId>>,
-}
 
 /// How a copyset without a quorum is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,41 +71,6 @@ impl Planner<'_> {
             }
         }
         Ok(plan)
-    }
-
-    /// The stripes that are lost, unless an earlier salvage has listed them.
-    ///
-    /// # Errors
-    /// `Precondition` if that depends on a chunkserver that is down, and is not named.
-    pub fn lost_stripes(&self) -> Result<LostStripes, Refusal> {
-        let Self { state, topology, lost, now, .. } = *self;
-        let mut all = LostStripes::new();
-        for (id, row) in state.copysets() {
-            if !topology.may_have_stripes(id, row, now) {
-                continue;
-            }
-            let is_named = |shard: &ShardId| lost.contains(&shard.chunkserver);
-            let state_of = |shard: &ShardId| topology.shard_state(state, id, *shard, now);
-            let is_lost = |shard: &ShardId| is_named(shard) || state_of(shard) == ShardState::Lost;
-            let shards = Vec::from_iter(row.shards.table.iter().filter(is_lost));
-            let is_away = |shard: &ShardId| !is_lost(shard) && !state_of(shard).serves();
-            let away = Vec::from_iter(row.shards.table.iter().filter(is_away));
-
-            let left = SHARDS - shards.len();
-            if left < DATA_FRAGMENTS && shards != row.shards.written_off {
-                all.insert(id, LostShards { shards, volumes: topology.coded_volumes(id, now) });
-            } else if left >= DATA_FRAGMENTS
-                && left - away.len() < DATA_FRAGMENTS
-                && shards.iter().any(is_named)
-            {
-                return Err(Refusal::precondition(format!(
-                    "coded data needs the shard on chunkserver {}, which does not run: start that \
-                     chunkserver; name it too only if its data is lost: copyset={id}",
-                    away[0].chunkserver
-                )));
-            }
-        }
-        Ok(all)
     }
 
     fn ensure_lost(&self, id: ChunkserverId) -> Result<(), Refusal> {

@@ -2,7 +2,7 @@
 //! by the evidence of its sessions, or by its stamps.
 
 use super::closed_sessions::ClosedSessions;
-use super::salvage_plan::{LostStripes, Plan, PlannedRestart};
+use super::salvage_plan::{DataLosses, Plan, PlannedRestart};
 use spline_metadata::MetaState;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict, merged};
 use spline_metadata::record::{Volume, Writer};
@@ -45,35 +45,32 @@ pub fn doubted_flattens(state: &MetaState, plan: &Plan) -> Vec<VolumeId> {
     clones.filter(is_doubted).map(|clone| clone.id).collect()
 }
 
-/// Each volume that has data in the copysets of a plan or in lost stripes, with its loss
+/// Each volume that has data in the copysets of a plan or data that cannot be read, with its loss
 /// unless it is intact.
 pub fn judge_volumes(
     state: &MetaState,
     plan: &Plan,
-    stripes: &LostStripes,
+    unreadable: &DataLosses,
     answers: &Answers,
     closed: &ClosedSessions,
 ) -> BTreeMap<VolumeId, Option<Loss>> {
     let unheard = UnheardPools::of(state, plan);
     let loss_of = |volume: &Volume| {
-        if unheard.may_hide_chunks_of(state, volume) {
+        let mut own = if unheard.may_hide_chunks_of(state, volume) {
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
-            return Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }));
+            Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }))
+        } else {
+            own_loss(state, volume, plan, answers.get(&volume.id), closed)
+        };
+        let copysets =
+            if unreadable.is_empty() { BTreeSet::new() } else { state.copysets_with(volume.id) };
+        for id in copysets {
+            if let Some(verdict) = unreadable.get(&id).and_then(|it| it.verdict(volume.id)) {
+                let part = Loss { verdict, copysets: [id].into(), ..Loss::default() };
+                add_to(own.get_or_insert_default(), &part);
+            }
         }
-        let own = own_loss(state, volume, plan, answers.get(&volume.id), closed);
-        let mut copysets =
-            if stripes.is_empty() { BTreeSet::new() } else { state.copysets_with(volume.id) };
-        copysets.retain(|id| {
-            stripes.get(id).is_some_and(|it| it.volumes.iter().all(|all| all.contains(&volume.id)))
-        });
-        if copysets.is_empty() {
-            return own;
-        }
-        let is_certain = copysets.iter().any(|id| stripes[id].volumes.is_some());
-        let verdict = if is_certain { Verdict::Lost } else { Verdict::Unknown };
-        let mut loss = Loss { verdict, copysets, ..Loss::default() };
-        own.flatten().iter().for_each(|own| loss.add(own));
-        Some(Some(loss))
+        own
     };
     let own = map_of(state.owners().filter_map(|it| Some((it.id, loss_of(it)?))));
 
@@ -81,7 +78,7 @@ pub fn judge_volumes(
     for clone in state.owners() {
         for below in state.volumes_below(clone).filter_map(|id| own.get(&id)) {
             let loss = all.entry(clone.id).or_default();
-            below.iter().for_each(|below| loss.get_or_insert_default().add(below));
+            below.iter().for_each(|below| add_to(loss, below));
         }
     }
 
@@ -93,6 +90,10 @@ pub fn judge_volumes(
         }
     }
     all
+}
+
+fn add_to(loss: &mut Option<Loss>, part: &Loss) {
+    loss.get_or_insert_with(|| Loss { verdict: part.verdict, ..Loss::default() }).add(part);
 }
 
 /// Whether each survivor is proven to have every flatten of a volume, even one that is older than
@@ -160,12 +161,13 @@ fn own_loss(
     }
     let ranges = merged(evidence.map(|it| it.missing.clone()).unwrap_or_default());
 
-    let mut loss = Loss { ranges, ..Loss::default() };
+    let verdict = if ranges.is_empty() { Verdict::Unknown } else { Verdict::Lost };
+    let mut loss = Loss { verdict, ranges, ..Loss::default() };
     for planned in hit {
         match planned.restart.start {
             Start::Survivor(_) if is_proven(state, volume, planned, evidence, closed) => continue,
-            Start::Survivor(_) => loss.verdict = Verdict::Unknown,
-            Start::Empty(_) => {}
+            Start::Survivor(_) => {}
+            Start::Empty(_) => loss.verdict = Verdict::Lost,
         }
         loss.copysets.insert(planned.restart.copyset);
     }

@@ -58,6 +58,9 @@ pub(super) fn repair(round: &mut Round) {
     for copyset in
         view.copysets.iter().filter(|it| view.is_complete && !it.shards.states.is_empty())
     {
+        if copyset.shards.row.adoption().is_some() {
+            continue;
+        }
         let lost = lost(round, copyset);
         let targets = targets_of(copyset);
         let only_moves = !lost.iter().any(|position| targets[*position].is_some());
@@ -144,7 +147,11 @@ fn targets_of(copyset: &CopysetView) -> Targets {
 
 /// An order that only cancels may be replaced at any time.
 fn is_changing(copyset: &CopysetView) -> bool {
-    copyset.shards.row.change.is_some_and(|it| it.removes_all || it.new_shards().count() > 0)
+    copyset
+        .shards
+        .row
+        .change
+        .is_some_and(|it| it.removes_all || it.adopted.is_some() || it.new_shards().count() > 0)
 }
 
 fn is_idle(round: &Round, copyset: &CopysetView) -> bool {

@@ -25,6 +25,7 @@ pub(super) fn server(zone: &str) -> ServerView {
     ServerView {
         zone: zone.into(),
         host: zone.into(),
+        device: String::new(),
         state: Up,
         silent_for: Duration::ZERO,
         up_for: seconds(60),

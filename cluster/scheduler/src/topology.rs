@@ -7,8 +7,9 @@
 //!
 //! Parts: `report` has a heartbeat's content, `replicas` what follows from it for copysets,
 //! `follower_lag` judges followers, `usage` sums bytes, `shards` judges shards,
-//! `demotions` judges disks and networks.
+//! `damage` keeps bad blocks, `demotions` judges disks and networks.
 
+mod damage;
 pub mod demotions;
 mod follower_lag;
 mod replicas;
@@ -95,6 +96,7 @@ pub struct Topology {
     resigned: HashMap<CopysetId, Instant>,
     usage: usage::Usage,
     shards: shards::ShardReports,
+    damage: damage::DamageReports,
     copies: HashMap<CopysetId, replicas::Copies>,
     /// The disks that are about to give up stale data, and when each was first full with it.
     freeing: BTreeMap<ChunkserverId, Option<Instant>>,
@@ -133,6 +135,7 @@ impl Topology {
             resigned: HashMap::new(),
             usage: usage::Usage::default(),
             shards: shards::ShardReports::default(),
+            damage: damage::DamageReports::default(),
             copies: HashMap::new(),
             freeing: BTreeMap::new(),
             obstacles: Vec::new(),
@@ -171,6 +174,8 @@ impl Topology {
 
     /// Stores the report of a chunkserver.
     pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
+        self.damage.take(id, &heartbeat);
+        self.shards.take_censuses(id, &mut heartbeat);
         self.report_replicas(id, &mut heartbeat, now);
         self.shards.take_held(id, &mut heartbeat);
         // A restart makes a chunkserver forget what it has found, but repairs nothing.
@@ -257,6 +262,11 @@ impl Topology {
     /// The last report of a chunkserver, without its replicas.
     pub fn last_report(&self, id: ChunkserverId) -> Option<&Heartbeat> {
         self.servers.get(&id)?.report.as_ref()
+    }
+
+    /// The device of a chunkserver on its host; empty if it has not told one.
+    pub fn device(&self, id: ChunkserverId) -> &str {
+        self.last_report(id).map_or("", |report| &report.device)
     }
 
     /// The newest level that a chunkserver's build knows; the first if it has not called.

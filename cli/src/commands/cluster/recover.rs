@@ -17,7 +17,7 @@ use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::cluster::{Chunkserver, ClusterStatus};
 use spline_admin::disks::DiskAction;
-use spline_admin::salvage::Salvage;
+use spline_admin::salvage::{Salvage, ShardCount};
 use spline_admin::states::{ServerState, Verdict, WarningKind};
 use std::collections::BTreeSet;
 
@@ -64,6 +64,10 @@ pub(super) async fn run(flags: &RecoverFlags, caller: &Caller) -> anyhow::Result
     } else {
         salvage_hosts(&client, &hosts, &mut steps).await?
     };
+    if salvaged.is_none() && !flags.yes {
+        let count = client.count_shards(hosts.iter().cloned().collect()).await;
+        notes.extend(coded_data(count.ok()));
+    }
     for host in &hosts {
         match flags.yes {
             true => drop(host_loss::remove(&client, host, true, &mut steps).await?),
@@ -77,6 +81,25 @@ pub(super) async fn run(flags: &RecoverFlags, caller: &Caller) -> anyhow::Result
     text.extend(notes.iter().map(|note| format!("{note}\n")));
     text += &if flags.yes { next_steps(salvaged.as_ref()) } else { how_to_confirm(flags) };
     steps.finish_with_plan(json!({ "hosts": hosts, "salvage": salvaged, "notes": notes }), &text)
+}
+
+/// What a plan without verdicts says about coded data. `count` is `None` if no server has told it.
+fn coded_data(count: Option<ShardCount>) -> Option<String> {
+    let Some(ShardCount { coded_copysets, copysets_without_shards, volumes }) = count else {
+        let note = "The shards could not be counted. If a pool codes, its coded data is lost with \
+                    any three of its six shards.";
+        return Some(note.to_owned());
+    };
+    match copysets_without_shards {
+        _ if coded_copysets == 0 => None,
+        0 => Some(format!("All {coded_copysets} copysets with shards keep at least four.")),
+        lost => Some(format!(
+            "{lost} of {coded_copysets} copysets with shards keep fewer than four. All coded data \
+             there is LOST, unless you bring back these hosts or their disks first. Volumes that \
+             may have such data: {}.",
+            if volumes.is_empty() { "none" } else { &volumes }
+        )),
+    }
 }
 
 async fn ask_for_names(

@@ -92,7 +92,7 @@ fn row(volume: &VolumeVerdict) -> Vec<String> {
     let ranges = format!("{}, {}", counted(volume.ranges, "range"), ByteSize(volume.bytes));
     let missing = match &volume.verdict {
         Verdict::Intact => String::new(),
-        Verdict::Lost => ranges,
+        Verdict::Lost => format!("data within {ranges}"),
         _ => format!("perhaps writes within {ranges}"),
     };
     vec![name, volume.verdict.to_string(), missing]

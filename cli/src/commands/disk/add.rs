@@ -20,8 +20,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use spline_admin::MdsClient;
 use spline_admin::cluster::ClusterStatus;
-use spline_admin::states::{ServerState, VolumeHealth};
-use spline_admin::volumes::Filter;
+use spline_admin::states::ServerState;
 use spline_chunkserver::Config;
 use spline_process::config::{self, path};
 use spline_trust::{HostDir, Role};
@@ -36,8 +35,6 @@ use std::path::{Path, PathBuf};
 const PORTS: Range<u16> = 6800..7056;
 /// A chunkserver serves its metrics so many ports higher.
 const METRICS_OFFSET: u16 = 3000;
-/// Most volumes in a message.
-const NAMED_MAX: usize = 10;
 /// Less would hardly hold a chunkserver's log.
 pub(super) const SIZE_MIN: ByteSize = ByteSize(1 << 30);
 /// What a chunkserver's log and reserve take beyond a sixteenth of its disk, and that part's limit.
@@ -197,10 +194,11 @@ pub(super) async fn add(
     let files = files_of(disk, chunkservers, &args, medium.size, free_addresses(ip, &all))?;
 
     if let Some(device) = &medium.blank {
-        if args.wipe && !args.force {
-            ensure_unneeded(&medium.former_use, &client, &status).await?;
+        let objection = medium.former_use.objection(&client, &status).await;
+        if let Some(objection) = objection.as_ref().filter(|_| args.wipe && !args.force) {
+            bail!("{objection}; --force erases it even so");
         }
-        ensure_may_erase(device, &medium.former_use, &args, &status)?;
+        ensure_may_erase(device, &medium.former_use, objection.is_some(), &args, &status)?;
     }
     if medium.blank.is_none() && FileSystem::of(&args.path).await?.always_copies() {
         output.warn(&format!("the directory is on ZFS: {OVERWRITES_TAKE_SPACE}"));
@@ -371,27 +369,11 @@ async fn inspect_directory(
     Ok(Medium { source, size, blank: None, former_use })
 }
 
-/// Refuses to erase a disk that a quorum needs, and names the volumes that wait.
-async fn ensure_unneeded(
-    former_use: &FormerUse,
-    client: &MdsClient,
-    status: &ClusterStatus,
-) -> anyhow::Result<()> {
-    let Some(objection) = former_use.objection(status) else { return Ok(()) };
-
-    let mut volumes = client.list(&Filter::default()).await?;
-    volumes.retain(|volume| volume.health != VolumeHealth::Healthy);
-    volumes.sort_by_key(|volume| volume.health != VolumeHealth::Unavailable);
-    let mut names = Vec::from_iter(volumes.iter().take(NAMED_MAX).map(|it| it.name.to_string()));
-    names
-        .extend((volumes.len() > NAMED_MAX).then(|| format!("{} more", volumes.len() - NAMED_MAX)));
-    bail!("{objection}; --force erases it even so: volumes={}", list(&names))
-}
-
 /// Has the user name a device again, if something is on it.
 fn ensure_may_erase(
     device: &BlockDevice,
     former_use: &FormerUse,
+    is_needed: bool,
     args: &AddFlags,
     status: &ClusterStatus,
 ) -> anyhow::Result<()> {
@@ -400,9 +382,10 @@ fn ensure_may_erase(
         return Ok(());
     }
     if !args.wipe {
-        let remedy = match former_use.objection(status) {
-            Some(_) => "do not erase it while copysets have no quorum",
-            None => "check its name; --wipe erases it",
+        let remedy = if is_needed {
+            "do not erase it while copysets may need its data"
+        } else {
+            "check its name; --wipe erases it"
         };
         bail!(
             "the device is not empty, and {}; {remedy}: device={given} found={contents}",

@@ -3,11 +3,10 @@
 
 use crate::setup::block_device::BlockDevice;
 use crate::setup::program::{self, LOOK_LIMIT};
-use crate::ui::output::list;
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset};
 use spline_admin::states::{CopysetState, ServerState, WarningKind};
+use spline_admin::{Error, MdsClient};
 use spline_chunkserver::data_dir::{IDENTITY, Identity};
-use spline_types::coding::DATA_FRAGMENTS;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -114,55 +113,35 @@ impl FormerUse {
         }
     }
 
-    /// Why the disk must not be erased, if copysets need it for a quorum or a shard, or may.
-    pub(super) fn objection(&self, status: &ClusterStatus) -> Option<String> {
+    /// Why the disk must not be erased, if data needs it, or may. The metadata server decides, as
+    /// it does before a disk is given up.
+    pub(super) async fn objection(
+        &self,
+        client: &MdsClient,
+        status: &ClusterStatus,
+    ) -> Option<String> {
         let own = Vec::from_iter(self.known(status).filter(|it| !it.banned).map(|it| it.id));
-        let helps = |id: &&u32| {
-            let is_up = |server: &Chunkserver| server.id == **id && server.state == ServerState::Up;
-            !own.contains(id) && status.chunkservers.iter().any(is_up)
-        };
-        let may_be_any = self.is_uncertain || self.has_unknown(status);
-        if may_be_any && is_recovering(status) {
-            let why =
-                "restored metadata waits for chunkservers, and this may be one of their disks";
-            return Some(why.to_owned());
+        let may_have_others = self.may_have_others(status);
+        if own.is_empty() && !may_have_others {
+            return None;
         }
 
-        let needs_disk = |copyset: &&Copyset| {
-            let others = copyset.members.iter().filter(helps).count();
-            let is_member = copyset.members.iter().any(|id| own.contains(id));
-            let lacks_quorum = 2 * others <= copyset.members.len();
-            match is_member {
-                true => lacks_quorum || copyset.state == CopysetState::Unavailable,
-                false => lacks_quorum && may_be_any,
+        match client.check_wipe(&own, may_have_others).await {
+            Ok(()) => None,
+            Err(Error::Unsupported { .. }) => {
+                let is_healthy = |copyset: &Copyset| copyset.state == CopysetState::Healthy;
+                let why = "the cluster is not healthy, and its metadata server is too old to tell \
+                           whether data needs this disk";
+                (is_recovering(status) || !status.copysets.iter().all(is_healthy))
+                    .then(|| why.into())
             }
-        };
-
-        // Only the warning tells of shards that are lost on running disks.
-        let lacks_shards =
-            status.warnings.iter().any(|it| it.kind == WarningKind::ShardsUnavailable);
-        let needs_shard = |copyset: &Copyset| {
-            let may_hold = copyset.shards.iter().any(|id| may_be_any || own.contains(id));
-            may_hold
-                && (lacks_shards || copyset.shards.iter().filter(helps).count() < DATA_FRAGMENTS)
-        };
-
-        match status.copysets.iter().filter(needs_disk).count() {
-            0 => status.copysets.iter().any(needs_shard).then(|| {
-                "coded data has fewer than four shards, and may need this disk; start it with its \
-                 data instead"
-                    .to_owned()
-            }),
-            count if may_be_any => Some(format!(
-                "{count} copysets without a quorum wait for disks, and this may be one of them; if \
-                 it is, mount it, and add the directory with its data"
-            )),
-            count => Some(format!(
-                "{count} copysets have no quorum without this disk (chunkservers {}); leave --wipe \
-                 out to start it with its data",
-                list(&own)
-            )),
+            Err(refusal) => Some(refusal.to_string()),
         }
+    }
+
+    /// Whether the disk may have the data of a chunkserver that cannot be named.
+    fn may_have_others(&self, status: &ClusterStatus) -> bool {
+        self.is_uncertain || self.has_unknown(status)
     }
 
     fn has_unknown(&self, status: &ClusterStatus) -> bool {
@@ -187,69 +166,25 @@ fn is_recovering(status: &ClusterStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_admin::cluster::Warning;
 
-    /// One copyset with replicas on chunkservers 1 to 3, and shards on 1 to 6. Number 7 has none.
-    fn status(down: &[u32], warnings: &[&str]) -> ClusterStatus {
-        let server = |id| {
-            let state = if down.contains(&id) { ServerState::Down } else { ServerState::Up };
-            Chunkserver { id, state, ..Chunkserver::default() }
-        };
-        let copyset = Copyset {
-            members: vec![1, 2, 3],
-            shards: (1..=6).collect(),
-            state: CopysetState::Healthy,
-            ..Copyset::default()
-        };
-        let warning =
-            |kind: &&str| Warning { kind: (*kind).to_owned().into(), ..Warning::default() };
-        ClusterStatus {
-            chunkservers: (1..=7).map(server).collect(),
-            copysets: vec![copyset],
-            warnings: warnings.iter().map(warning).collect(),
-            ..ClusterStatus::default()
-        }
-    }
-
-    fn disk_of(ids: &[u32]) -> FormerUse {
-        let identity = |id: &u32| Identity {
+    fn disk_of(id: u32) -> FormerUse {
+        let identity = Identity {
             format: 1,
             store_uuid: String::new(),
-            chunkserver_id: *id,
+            chunkserver_id: id,
             cluster_id: String::new(),
             election_max_ms: 0,
             replaces: String::new(),
         };
-        FormerUse { identities: ids.iter().map(identity).collect(), is_uncertain: false }
-    }
-
-    #[track_caller]
-    fn is_refused(disk: &FormerUse, down: &[u32], warnings: &[&str]) -> bool {
-        let objection = disk.objection(&status(down, warnings));
-        objection.inspect(|why| assert!(why.contains("fewer than four shards"), "{why}")).is_some()
+        FormerUse { identities: vec![identity], is_uncertain: false }
     }
 
     #[test]
-    fn a_shard_is_wiped_only_while_four_others_are_up() {
-        assert!(!is_refused(&disk_of(&[6]), &[5, 6], &["last_shards"]));
-        assert!(is_refused(&disk_of(&[6]), &[4, 5, 6], &[]));
-        assert!(is_refused(&disk_of(&[5, 6]), &[4], &[]), "its own shards do not count");
-        assert!(is_refused(&disk_of(&[6]), &[6], &["shards_unavailable"]));
-    }
-
-    #[test]
-    fn a_disk_of_unknown_identity_may_have_a_missing_shard() {
-        for disk in [FormerUse { is_uncertain: true, ..FormerUse::default() }, disk_of(&[8])] {
-            assert!(!is_refused(&disk, &[5, 6], &[]));
-            assert!(is_refused(&disk, &[4, 5, 6], &[]));
-            assert!(is_refused(&disk, &[], &["shards_unavailable"]));
-        }
-    }
-
-    #[test]
-    fn a_disk_without_shards_is_wiped_although_shards_are_missing() {
-        for disk in [disk_of(&[7]), FormerUse::default()] {
-            assert!(!is_refused(&disk, &[4, 5, 6, 7], &["shards_unavailable"]));
-        }
+    fn a_disk_of_unknown_identity_may_have_the_data_of_any_chunkserver() {
+        let chunkservers = vec![Chunkserver { id: 1, ..Chunkserver::default() }];
+        let status = ClusterStatus { chunkservers, ..ClusterStatus::default() };
+        let unreadable = FormerUse { is_uncertain: true, ..FormerUse::default() };
+        let disks = [unreadable, disk_of(2), disk_of(1), FormerUse::default()];
+        assert_eq!(disks.map(|disk| disk.may_have_others(&status)), [true, true, false, false]);
     }
 }

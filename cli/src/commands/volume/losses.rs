@@ -84,8 +84,8 @@ fn human(name: &VolumeName, losses: &Losses, is_file_system: bool) -> String {
     let Losses { verdict, accepted, ranges } = losses;
     let lack = match verdict {
         Verdict::Intact => return format!("no salvage has cost {name} any data"),
-        Verdict::Lost => "lack",
-        _ => "may lack",
+        Verdict::Lost => "have lost",
+        _ => "may have lost",
     };
     let rows = ranges.iter().map(|range| vec![range.offset.to_string(), range.length.to_string()]);
     let next = if *accepted {
@@ -101,8 +101,8 @@ fn human(name: &VolumeName, losses: &Losses, is_file_system: bool) -> String {
         format!("Restore a backup, or go on with what is there: spline volume accept-loss {name}")
     };
     format!(
-        "{}\nThese bytes of {name} and its snapshots {lack} acknowledged writes, and read as older \
-         data or zeros.\n{next}",
+        "{}\nWithin these ranges, {name} and its snapshots {lack} acknowledged writes. Reads of \
+         lost coded or damaged blocks fail; other lost bytes read as older data or zeros.\n{next}",
         table(&["offset", "length"], &[0, 1], rows)
     )
 }

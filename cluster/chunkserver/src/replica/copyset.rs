@@ -5,6 +5,7 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
+pub(crate) mod census;
 mod coded_blocks;
 pub(crate) mod coding;
 pub mod fast_read;
@@ -109,6 +110,7 @@ pub struct Copyset {
     fencing: tokio::sync::Mutex<()>,
     grants: Mutex<Grants>,
     coding: CodingProgress,
+    census: spline_types::lock::Mutex<Option<census::TakenCensus>>,
     /// Replicas that were asked to lead because data can not be read here. Held while leadership
     /// is transferred.
     asked_for_data: tokio::sync::Mutex<TransferAttempts>,
@@ -139,6 +141,7 @@ impl Copyset {
             fencing: tokio::sync::Mutex::new(()),
             grants: Mutex::default(),
             coding: CodingProgress::default(),
+            census: spline_types::lock::Mutex::default(),
             asked_for_data: tokio::sync::Mutex::default(),
             asked_for_room: tokio::sync::Mutex::default(),
         }

@@ -153,6 +153,10 @@ kinds! {
     ShardsUnavailable = "shards_unavailable", Critical, "all coded data can be read again";
     StripesDamaged = "stripes_damaged", Critical, "no damaged stripe is known any more";
     CodingStopped = "coding_stopped", Warning, "all copysets code again";
+    ShardsOnOneHost = "shards_on_one_host", Critical,
+        "no host or zone has more than two shards of a copyset";
+    ShardsOnOneDisk = "shards_on_one_disk", Warning, "no shards of a copyset share a disk";
+    SpaceHeldBack = "space_held_back", Warning, "no deleted stripe waits for a chunkserver";
     WebhookFailed = "webhook_failed", Warning, "all webhooks take their messages";
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct PoolLevels {
     /// Its name.
     pub name: String,
     /// Its bytes, by kind.
-    pub bytes: [(&'static str, u64); 12],
+    pub bytes: [(&'static str, u64); 13],
     /// When it will be full, if it grows.
     pub full_in: Option<Duration>,
 }

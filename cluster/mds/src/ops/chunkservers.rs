@@ -35,6 +35,7 @@ use crate::ops::health::{lack, sites};
 use crate::ops::volume::no_such_volume;
 use crate::storage::meta_log::Revision;
 use heartbeat_reply::{Digests, Orders};
+use quorum_guard::{Guard, Removal};
 use registration::{
     Caller, DEFAULT_ZONE, Registration, admit, check_address, check_text, ensure_address_free,
     kept_zone,
@@ -395,7 +396,7 @@ impl Cluster {
 
         let _deciding = self.plans.deciding.lock().await;
         if !force {
-            self.ensure_quorums_stay(&[id])?;
+            self.ensure_unneeded(&[id], Removal::GiveUp)?;
         }
         if !is_gone {
             self.context.meta_log.propose(Command::LoseChunkserver { chunkserver: id }).await?;
@@ -406,14 +407,13 @@ impl Cluster {
         Ok(copysets)
     }
 
-    fn ensure_quorums_stay(&self, lost: &[ChunkserverId]) -> Result<(), Refusal> {
+    fn ensure_unneeded(&self, disks: &[ChunkserverId], removal: Removal) -> Result<(), Refusal> {
         self.context.meta_log.peek(|state| {
             let topology = self.context.topology();
-            let quorums = quorum_guard::Endangered::quorums(lost, state, &topology);
-            let stripes = quorum_guard::Endangered::stripes(lost, state, &topology, Instant::now());
+            let guard = Guard { state, topology: &topology, disks, removal, now: Instant::now() };
+            let dangers = guard.dangers();
             drop(topology);
-            quorums.ensure_unused(state, "no quorum")?;
-            stripes.ensure_unused(state, "fewer than four shards")
+            dangers.ensure_unused(state)
         })
     }
 

@@ -10,7 +10,7 @@
 //! `security_warnings` of security, `stall_warnings` of guests that wait and of sick disks and
 //! links, `pool_warnings` of pools, `nvme_warnings` of exports, `loss_warnings` of lost data,
 //! `file_system_warnings` of file systems, `mirror_warnings` of sites and mirrors,
-//! `coding_warnings` of shards and stripes,
+//! `coding_warnings` of shards, with the help of `shard_layout`, `damage_warnings` of bad blocks,
 //! [`host_warnings`] of whole hosts and of what their agents see.
 //! `space_warnings` warns of disks without room, and `space_phrases` tells what holds them.
 //! [`volume_health`] judges volumes, and [`volumes_at_risk`] names them.
@@ -19,6 +19,7 @@ mod coding_warnings;
 pub(crate) mod condition_log;
 pub(crate) mod copyset_survey;
 mod copyset_warnings;
+mod damage_warnings;
 mod file_system_warnings;
 mod gateway_warnings;
 pub(crate) mod host_warnings;
@@ -32,6 +33,7 @@ mod rdma_warnings;
 pub(crate) mod rebuild_estimate;
 mod security_warnings;
 mod server_warnings;
+mod shard_layout;
 mod space_phrases;
 mod space_warnings;
 mod stall_warnings;
@@ -141,6 +143,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     stall_warnings::warn_of_sick(&mut condition, scene, survey);
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
     coding_warnings::warn(&mut condition, scene, survey);
+    damage_warnings::warn(&mut condition, scene, survey);
     space_warnings::warn_of_no_room(&mut condition, scene, survey);
     server_warnings::warn_of_absent(&mut condition, scene, survey);
     space_warnings::warn_of_nearly_full(&mut condition, scene, survey);

@@ -19,6 +19,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::disks::Drain, drain)
         .route(pb::disks::CheckDrain, check_drain)
         .route(pb::disks::CheckStop, check_stop)
+        .route(pb::disks::CheckWipe, check_wipe)
         .route(pb::disks::Keep, keep)
         .route(pb::disks::Forget, forget)
         .route(pb::disks::Lose, lose)
@@ -56,6 +57,15 @@ async fn check_stop(
     let (StopCheck { obstacles, outages, notes }, has_disks) =
         leadership.cluster.check_stop(&asked.what).await?;
     Ok(pb::CheckStopReply { obstacles, outages, notes, has_disks })
+}
+
+async fn check_wipe(
+    leadership: &Leadership,
+    asked: pb::CheckWipeRequest,
+) -> Result<pb::CheckWipeReply, Refusal> {
+    let ids = Vec::from_iter(asked.chunkservers.into_iter().map(ChunkserverId::new));
+    leadership.cluster.check_wipe(&ids, asked.may_have_others).await?;
+    Ok(pb::CheckWipeReply {})
 }
 
 async fn keep(leadership: &Leadership, asked: pb::DisksRequest) -> Result<pb::DisksReply, Refusal> {

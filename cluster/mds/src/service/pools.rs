@@ -158,6 +158,8 @@ fn pool(space: Space) -> pb::Pool {
         saved_bytes: space.saved,
         full_in_seconds: space.full_in.map(|time| time.as_secs()),
         warnings: warnings.map(super::cluster::warning).collect(),
-        ..Default::default()
+        coded_waste_bytes: space.waste,
+        coded_survives_disks: space.survival.map(|it| it.disks),
+        coded_survives_hosts: space.survival.map(|it| it.hosts),
     }
 }

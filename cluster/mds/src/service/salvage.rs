@@ -1,20 +1,23 @@
 //! The service `Salvage`: operators end the loss of a quorum, and gateways give the evidence.
 
-use super::name;
 use super::routes::Routes;
 use super::scope::own_id;
 use super::volumes::volume;
-use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume};
+use super::{Service, name};
+use crate::ops::chunkservers::salvage::{Inquiry, JudgedVolume, ShardCount};
 use crate::ops::leadership::Leadership;
 use crate::ops::mirrors;
 use spline_metadata::record::salvage::{LostRange, Verdict};
 use spline_metadata::refusal::Refusal;
+use spline_rpc::Method;
 use spline_rpc::mds as pb;
 use spline_scheduler::closed_sessions::LogNeeds;
 use spline_scheduler::salvage_verdicts::Evidence;
 use spline_types::ordered::map_of;
 use spline_types::{ChunkserverId, CopysetId, Epoch};
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tonic::{Extensions, Request, Response, Status};
 
 /// The verdict on a volume without a loss.
 const INTACT: &str = "intact";
@@ -24,6 +27,7 @@ const REPORT_BYTES_MAX: usize = 64 << 20;
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .route(pb::salvage::Run, run)
+        .on_every_server(pb::salvage::CountShards, count_shards)
         .route(pb::salvage::Losses, losses)
         .route(pb::salvage::AcceptLoss, accept_loss)
         .route(pb::salvage::Report, report)
@@ -43,6 +47,21 @@ async fn run(
         empty_copysets: salvaged.empty_copysets as u32,
         volumes: salvaged.volumes.into_iter().map(verdict).collect(),
     })
+}
+
+async fn count_shards(
+    service: &Service,
+    request: Request<pb::CountShardsRequest>,
+) -> Result<Response<pb::CountShardsReply>, Status> {
+    let lost_hosts = request.into_inner().lost_hosts;
+    let count = service.leaderships.meta_log.peek(|state| ShardCount::without(state, &lost_hosts));
+    let reply = pb::CountShardsReply {
+        coded_copysets: count.coded as u32,
+        copysets_without_shards: count.without_shards as u32,
+        volumes: count.volumes.unwrap_or_default(),
+    };
+    let headers = service.answered(pb::salvage::CountShards::LABEL, Duration::ZERO);
+    Ok(Response::from_parts(headers, reply, Extensions::new()))
 }
 
 async fn losses(

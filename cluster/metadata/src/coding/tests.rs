@@ -78,6 +78,26 @@ fn an_order_holds_its_disk_until_the_log_has_passed_it() {
 }
 
 #[test]
+fn adopted_shards_stay_in_the_row_while_the_survivor_reports_its_old_table() {
+    let rebuilt = first_table().after(&change(2, [7, 0, 0, 0, 0, 0])).expect("is newer");
+    let adoption = ShardChange { adopted: rebuilt.shards, ..change(3, [0; SHARDS]) };
+    let order = CodingCommand::Order(FIRST, adoption);
+    assert!(cluster(Level::CODING).change_coding(&order).is_err(), "0.3.0 would drop the shards");
+
+    let mut state = cluster(Level::BLOCK_REPAIR);
+    report(&mut state, 1, first_table());
+    state.change_coding(&order).expect("ordered");
+    report(&mut state, 2, first_table());
+    let shards = &state.copysets[&FIRST].shards;
+    assert_eq!((shards.table.shards, shards.change), (rebuilt.shards, Some(adoption)));
+
+    let adopted = first_table().after(&adoption).expect("is newer");
+    report(&mut state, 2, adopted);
+    let shards = &state.copysets[&FIRST].shards;
+    assert_eq!((shards.table, shards.change), (adopted, None));
+}
+
+#[test]
 fn maintenances_together_leave_four_shards() {
     let mut state = cluster(Level::CODING);
     report(&mut state, 1, first_table());

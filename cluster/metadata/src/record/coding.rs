@@ -51,8 +51,16 @@ impl Shards {
         self.change.and_then(|change| self.table.after(&change)).unwrap_or(self.table)
     }
 
-    /// Whether a leader's table replaces that of the row. After a salvage it may be an older one.
+    /// Whether a leader's table replaces that of the row. After a salvage it may be an older one,
+    /// unless the salvage has chosen the shards.
     pub fn is_outdated_by(&self, table: ShardTable, term: u64) -> bool {
-        table != self.table && (term, table.version) > (self.term, self.table.version)
+        table != self.table
+            && (term, table.version) > (self.term, self.table.version)
+            && self.adoption().is_none_or(|change| table.version >= change.version)
+    }
+
+    /// The order of a salvage to go on with the shards of `table`, until the log has them.
+    pub fn adoption(&self) -> Option<ShardChange> {
+        self.change.filter(|change| change.adopted.is_some())
     }
 }

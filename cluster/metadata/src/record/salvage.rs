@@ -50,7 +50,7 @@ pub struct Progress {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Acknowledged changes are missing in its ranges.
+    /// Acknowledged changes are missing somewhere in its ranges, or cannot be read.
     #[default]
     Lost,
     /// Some may be.
@@ -79,7 +79,7 @@ pub struct LostRange {
 /// What a salvage has cost a volume, or may have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// The worst of all its parts.
+    /// `Lost` if any of its parts is certain.
     pub verdict: Verdict,
     /// Changes that its session has named.
     pub ranges: Vec<LostRange>,
@@ -99,9 +99,9 @@ pub struct Loss {
 }
 
 impl Loss {
-    /// Adds another loss.
+    /// Adds another loss. One that is certain stays so, although the ranges get wider.
     pub fn add(&mut self, other: &Self) {
-        self.verdict = self.verdict.max(other.verdict);
+        self.verdict = self.verdict.min(other.verdict);
         self.ranges.extend(&other.ranges);
         self.ranges = merged(std::mem::take(&mut self.ranges));
         self.copysets.extend(&other.copysets);

@@ -1,5 +1,7 @@
 //! From reports to verdicts: one copyset on chunkservers 1 to 3, and one volume in it.
 
+mod coded_data;
+
 use super::*;
 use crate::closed_sessions::{ClosedEvidence, LogNeeds};
 use crate::completeness::Completeness;

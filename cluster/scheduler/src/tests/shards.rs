@@ -1,7 +1,8 @@
 //! Where shards go, and when their disks can be spared.
 
 use super::*;
-use crate::removal_safety::{dependent, may_drain};
+use crate::removal_safety::{dependent, may_drain, may_maintain};
+use crate::survival::{Survival, coding_limit};
 use crate::topology::ShardState::{self, Away, Lost, Whole};
 use spline_types::coding::{SHARDS, ShardTable};
 
@@ -122,6 +123,58 @@ fn crowded_shards_and_those_of_a_fuller_disk_move() {
     let moved =
         Operator::Shards { copyset: FIRST, change: order(2, [7, 0, 0, 0, 0, 0]), reason: Balance };
     assert_eq!(round.operators, [moved]);
+}
+
+/// Gives the chunkservers, in order, devices with these names.
+fn with_devices(mut view: View, devices: &str) -> View {
+    view.servers.values_mut().zip(devices.chars()).for_each(|(it, name)| it.device = name.into());
+    view
+}
+
+#[test]
+fn shards_avoid_and_leave_a_device_that_has_one() {
+    let survival = |disks, hosts| Some(Survival { disks, hosts });
+    let shared = with_devices(coded("abcdefg").on("ABCABCC"), "1112212");
+    assert_eq!(Survival::of_pool(&shared, true), survival(1, 1));
+    assert_eq!(shared.targets(), Some([0, 0, 7, 0, 0, 0]));
+
+    let empty = with_devices(view("abcdefg", 1).on("ABCABCC"), "1112212");
+    assert_eq!(Survival::of_pool(&empty, false), None);
+    assert_eq!(Survival::of_pool(&empty, true), survival(2, 1));
+    assert!(empty.targets().is_some_and(|disks| disks.contains(&7)));
+
+    let mut degraded = coded("abcdef");
+    degraded.mark(6, Lost);
+    assert_eq!(Survival::of_pool(&degraded, true), survival(1, 1));
+}
+
+#[test]
+fn a_small_disk_limits_coding_unless_others_can_take_its_place() {
+    let limit = |zones: &str| {
+        let mut view = view(zones, 1);
+        view.at(1).capacity = 10;
+        coding_limit(&view)
+    };
+    assert_eq!([limit("abcdef"), limit("abcdefg")], [Some(40), None]);
+}
+
+#[test]
+fn the_shards_that_a_salvage_has_chosen_are_left_alone_until_the_log_has_them() {
+    let mut view = coded("abcdefg");
+    view.mark(6, Lost);
+    let row = &mut view.copysets[0].shards.row;
+    row.change = Some(ShardChange { adopted: row.table.shards, ..order(2, NOWHERE) });
+    assert_eq!(view.shard_orders(coding()), []);
+}
+
+#[test]
+fn a_maintenance_is_refused_at_once_if_only_four_shards_answer() {
+    let mut view = coded("abcdef");
+    view.mark(5, Away);
+    assert_eq!(may_maintain(&view, &ids(&[4])), Ok(()));
+    view.mark(6, Away);
+    assert!(may_maintain(&view, &ids(&[4])).is_err_and(|why| why.contains("away=4,5,6")));
+    assert_eq!(may_maintain(&view, &ids(&[5])), Ok(()), "it is down already");
 }
 
 #[test]

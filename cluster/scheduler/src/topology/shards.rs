@@ -2,9 +2,10 @@
 
 use super::{Heartbeat, ReplicaReport, Topology};
 use spline_metadata::MetaState;
-use spline_metadata::record::Copyset;
-use spline_types::coding::{CodingReport, HeldShard, SHARDS, ShardId};
-use spline_types::{ChunkserverId, CopysetId, VolumeId};
+use spline_metadata::record::coding::Shards;
+use spline_metadata::record::{Copyset, is_majority};
+use spline_types::coding::{CodingReport, DATA_FRAGMENTS, HeldShard, SHARDS, ShardCensus, ShardId};
+use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
 use std::collections::HashMap;
 use std::time::Instant;
 
@@ -15,6 +16,8 @@ pub enum ShardState {
     Whole,
     /// It lacks some, which its leader repairs.
     Incomplete,
+    /// No leader has told this server which fragments it has.
+    Unlisted,
     /// Its chunkserver is down, or its disk hangs.
     Away,
     /// Its data does not come back.
@@ -24,7 +27,7 @@ pub enum ShardState {
 impl ShardState {
     /// Whether it answers reads.
     pub fn serves(self) -> bool {
-        matches!(self, Self::Whole | Self::Incomplete)
+        matches!(self, Self::Whole | Self::Incomplete | Self::Unlisted)
     }
 }
 
@@ -40,6 +43,8 @@ struct DiskShards {
     /// Sorted.
     held: Vec<HeldShard>,
     starts: u64,
+    /// Of its replicas.
+    censuses: HashMap<CopysetId, ShardCensus>,
 }
 
 impl ShardReports {
@@ -51,6 +56,13 @@ impl ShardReports {
         disk.held.sort_unstable();
     }
 
+    /// Takes the censuses out of a heartbeat.
+    pub(super) fn take_censuses(&mut self, id: ChunkserverId, heartbeat: &mut Heartbeat) {
+        let told =
+            heartbeat.replicas.iter_mut().filter_map(|it| Some((it.copyset, it.census.take()?)));
+        self.disks.entry(id).or_default().censuses = told.collect();
+    }
+
     /// Takes the shards out of a leader's report. What a new leader cannot know yet stays as its
     /// predecessor has told it.
     pub(super) fn take_coding(&mut self, leader: &mut ReplicaReport) {
@@ -58,6 +70,7 @@ impl ShardReports {
             // Its sweep does not wait for its count.
             let found = leader.coding.take().unwrap_or_default();
             kept.damaged_stripes = kept.damaged_stripes.max(found.damaged_stripes);
+            kept.damage.merge(&found.damage);
             kept.incomplete.retain(|shard| !found.incomplete.contains(shard));
             kept.incomplete.extend(found.incomplete);
             return;
@@ -67,14 +80,21 @@ impl ShardReports {
         let Some(mut report) = leader.coding.take() else { return };
         if report.unlisted.len() == SHARDS {
             report.damaged_stripes = report.damaged_stripes.max(earlier.damaged_stripes);
+            report.damage.merge(&earlier.damage);
         }
-        for shard in earlier.incomplete {
+        for &shard in &earlier.incomplete {
             if report.unlisted.contains(&shard) && !report.incomplete.contains(&shard) {
                 report.incomplete.push(shard);
             }
         }
+        report.unlisted.retain(|shard| !has_listed(&earlier, *shard));
         self.copysets.insert(leader.copyset, report);
     }
+}
+
+/// Whether a report tells if a shard is complete.
+fn has_listed(report: &CodingReport, shard: ShardId) -> bool {
+    report.table.iter().any(|named| named == shard) && !report.unlisted.contains(&shard)
 }
 
 impl Topology {
@@ -120,6 +140,81 @@ impl Topology {
         self.shards.disks.get(&id).map_or(&[], |disk| &disk.held)
     }
 
+    /// The shards of a copyset on running disks, sorted, if its replicas should take a census of
+    /// them. That is so while it has no quorum, and while it has too few shards but disks have
+    /// others.
+    pub fn census_order(
+        &self,
+        state: &MetaState,
+        copyset: CopysetId,
+        row: &Copyset,
+        now: Instant,
+    ) -> Option<Vec<ShardId>> {
+        // Only restored metadata may not know that a copyset has had shards.
+        let has_had_shards = row.shards != Shards::default();
+        if !has_had_shards && state.history() == 0 {
+            return None;
+        }
+
+        let is_unheard = |id| {
+            self.is_starting(now)
+                && self.last_report(id).is_none()
+                && state.chunkserver(id).is_some_and(|server| !server.gone)
+        };
+        let is_running = |id| {
+            self.can_store(id, now) && state.chunkserver(id).is_some_and(|server| !server.gone)
+        };
+        let may_run = |replica: &&ReplicaId| {
+            let id = replica.chunkserver();
+            is_unheard(id) || (is_running(id) && !self.is_absent(copyset, **replica))
+        };
+        let has_majority = |voters: &Vec<ReplicaId>| {
+            is_majority(voters.iter().filter(may_run).count(), voters.len())
+        };
+        let has_quorum = row.voter_sets().iter().all(has_majority);
+        let may_serve = |shard: &ShardId| {
+            is_unheard(shard.chunkserver) || self.shard_state(state, copyset, *shard, now).serves()
+        };
+        let has_enough = row.shards.table.shards.is_none()
+            || row.shards.table.iter().filter(may_serve).count() >= DATA_FRAGMENTS;
+        if has_quorum && has_enough {
+            return None;
+        }
+
+        let mut held = Vec::new();
+        for chunkserver in state.chunkservers().map(|server| server.id).filter(|id| is_running(*id))
+        {
+            let all = self.held_shards(chunkserver);
+            let from = all.partition_point(|it| it.copyset < copyset);
+            let own = all[from..].iter().take_while(|it| it.copyset == copyset);
+            held.extend(own.map(|it| ShardId { chunkserver, number: it.number }));
+        }
+        held.retain(|shard| self.shard_state(state, copyset, *shard, now).serves());
+        held.sort_unstable();
+
+        let has_others = held.iter().any(|shard| row.shards.table.iter().all(|it| it != *shard));
+        (has_others || (!has_quorum && has_had_shards)).then_some(held)
+    }
+
+    /// The census in the last report of a replica.
+    pub fn census(&self, copyset: CopysetId, id: ChunkserverId) -> Option<&ShardCensus> {
+        self.shards.disks.get(&id)?.censuses.get(&copyset)
+    }
+
+    /// Whether a copyset has coded blocks that cannot be read, of volumes that its report does not
+    /// name.
+    pub fn has_unnamed_coded_damage(&self, copyset: CopysetId) -> bool {
+        self.coding(copyset).is_some_and(|report| {
+            report.damage.has_more || (report.damaged_stripes > 0 && report.damage.is_empty())
+        })
+    }
+
+    /// Whether a shard is known to have all its fragments, even if its disk is down now.
+    pub fn is_complete(&self, copyset: CopysetId, shard: ShardId) -> bool {
+        self.coding(copyset)
+            .is_some_and(|report| has_listed(report, shard) && !report.incomplete.contains(&shard))
+    }
+
     /// How often a chunkserver has started, as far as this server has seen.
     pub fn starts(&self, id: ChunkserverId) -> u64 {
         self.shards.disks.get(&id).map_or(0, |disk| disk.starts)
@@ -149,8 +244,10 @@ impl Topology {
             ShardState::Away
         } else if self.coding(copyset).is_some_and(|it| it.incomplete.contains(&shard)) {
             ShardState::Incomplete
-        } else {
+        } else if self.is_complete(copyset, shard) {
             ShardState::Whole
+        } else {
+            ShardState::Unlisted
         }
     }
 }

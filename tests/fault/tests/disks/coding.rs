@@ -117,6 +117,36 @@ fn coded_data_survives_two_disks_and_is_replicated_again() -> anyhow::Result<()>
 }
 
 #[test]
+fn the_survivor_of_a_salvage_reads_from_a_shard_that_was_rebuilt_without_it() -> anyhow::Result<()>
+{
+    let mut sh = start()?;
+    let model = Model::create(&sh.0, "vm", SIZE, &[(0, 4 * MIB)])?;
+    sh.json(CODE)?;
+    wait_until_coded(&sh, "vm", 4 * MIB)?;
+    sh.until("cluster status", |status| {
+        list(&status["chunkservers"]).iter().all(|it| it["has_closed_volumes"] == true)
+    })?;
+
+    let (members, others) = members_and_others(&sh.0)?;
+    sh.0.chunkservers[members[0]].kill9()?;
+    let rebuilt = pull(&mut sh.0, &others[..1])?[0];
+    sh.0.add_chunkserver_in(7, "")?;
+    insist(&sh.0, &["cluster", "rm", &rebuilt.to_string(), "--lost"])?;
+    sh.until("cluster status", |it| !list(&it["copysets"][0]["shards"]).contains(&rebuilt.into()))?;
+
+    // The survivor's own table keeps only three shards.
+    let lost = Vec::from_iter(pull(&mut sh.0, &members[1..])?.iter().map(u64::to_string));
+    sh.0.chunkservers[members[0]].start()?;
+    for id in &lost {
+        insist(&sh.0, &["cluster", "rm", id, "--lost", "--force"])?;
+    }
+    let salvage =
+        retry("a salvage", || sh.json(&format!("cluster salvage {} --yes", lost.join(" "))))?;
+    assert_eq!(salvage["volumes"][0]["verdict"], "intact", "{salvage}");
+    model.ensure_in(&sh.0, "vm")
+}
+
+#[test]
 fn after_three_lost_shards_a_salvage_lists_only_coded_volumes() -> anyhow::Result<()> {
     let mut sh = start()?;
     let replicated = Model::create(&sh.0, "db", SIZE, &[(0, 4 * MIB)])?;

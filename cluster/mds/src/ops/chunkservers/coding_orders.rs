@@ -27,8 +27,11 @@ pub(super) fn orders(
 ) -> CodingOrders {
     let mut orders = CodingOrders::default();
     for (copyset, row) in state.copysets_of(id) {
-        if row.shards != Shards::default() {
-            orders.copysets.push(order(state, topology, copyset, row, now));
+        let census = topology.census_order(state, copyset, row, now);
+        if row.shards != Shards::default() || census.is_some() {
+            orders
+                .copysets
+                .push(CodingOrder { census, ..order(state, topology, copyset, row, now) });
         }
     }
     if !orders.copysets.is_empty() {
@@ -36,27 +39,37 @@ pub(super) fn orders(
     }
 
     for (copyset, row) in state.shards_of(id) {
-        let members = Vec::from_iter(row.holders().map(|replica| replica.chunkserver()));
         for ShardId { number, .. } in row.shards.all().filter(|shard| shard.chunkserver == id) {
             let joins = number > row.shards.table.version;
-            orders.shards.push(ShardAssignment {
-                copyset,
-                number,
-                joins,
-                members: members.clone(),
-            });
+            orders.shards.push(ShardAssignment { copyset, number, joins, members: members(row) });
         }
     }
 
-    let has_passed = |held: &&HeldShard| {
-        let report = topology.coding(held.copyset).filter(|report| report.is_settled);
-        report.zip(state.copyset(held.copyset)).is_some_and(|(report, row)| {
-            report.table == row.shards.table
-                && report.table.has_passed(ShardId { chunkserver: id, number: held.number })
-        })
-    };
-    orders.removed.extend(topology.held_shards(id).iter().filter(has_passed));
+    for &held in topology.held_shards(id) {
+        let HeldShard { copyset, number, .. } = held;
+        let shard = ShardId { chunkserver: id, number };
+        let Some(row) = state.copyset(copyset) else { continue };
+        if row.shards.all().any(|named| named == shard) {
+            continue;
+        }
+
+        let census = topology.census_order(state, copyset, row, now);
+        let report = topology.coding(copyset).filter(|report| report.is_settled);
+        if census.is_some_and(|shards| shards.contains(&shard)) {
+            // A salvage may need it, so it stays, and the members may list it.
+            let members = members(row);
+            orders.shards.push(ShardAssignment { copyset, number, joins: false, members });
+        } else if report
+            .is_some_and(|it| it.table == row.shards.table && it.table.has_passed(shard))
+        {
+            orders.removed.push(held);
+        }
+    }
     orders
+}
+
+fn members(row: &Copyset) -> Vec<ChunkserverId> {
+    row.holders().map(|replica| replica.chunkserver()).collect()
 }
 
 fn order(
@@ -77,7 +90,7 @@ fn order(
     let is_gone = |id| state.chunkserver(id).is_none_or(|server| server.gone);
     lost.retain(|shard| is_gone(shard.chunkserver) || row.shards.written_off.contains(shard));
 
-    let mut given_up = Vec::from_iter(row.holders().map(|replica| replica.chunkserver()));
+    let mut given_up = members(row);
     // An older build would salvage from such a member without a census.
     given_up.retain(|id| is_gone(*id) && state.level() >= Level::BLOCK_REPAIR);
 

@@ -4,6 +4,7 @@
 //! never know: generated types.
 
 use super::Cluster;
+use super::quorum_guard::Removal;
 use super::stop_check::{StopCheck, whole_hosts};
 use crate::config::Config;
 use spline_metadata::MetaState;
@@ -163,7 +164,7 @@ impl Cluster {
             return Err(Refusal::precondition(obstacle));
         }
         if action == (DiskAction::Lose { force: false }) {
-            self.ensure_quorums_stay(&ids)?;
+            self.ensure_unneeded(&ids, Removal::GiveUp)?;
         }
         if action == DiskAction::Forget
             && before.in_doubt
@@ -202,6 +203,28 @@ impl Cluster {
             commands(DiskAction::Drain, &ids, &view, state.pools(), &self.context.config, 0)
         })?;
         Ok(disks)
+    }
+
+    /// Refuses if data may need a device that is about to be erased. It has the data of these
+    /// chunkservers, and perhaps of others.
+    ///
+    /// # Errors
+    /// `Precondition`; `Unavailable`.
+    pub(crate) async fn check_wipe(
+        &self,
+        ids: &[ChunkserverId],
+        may_have_others: bool,
+    ) -> Result<(), Refusal> {
+        let check = |state: &MetaState| {
+            if may_have_others && state.is_recovering() {
+                return Err(Refusal::precondition(
+                    "restored metadata waits for chunkservers, and this may be one of their disks",
+                ));
+            }
+            self.view(state, Instant::now()).require_complete()
+        };
+        self.context.meta_log.read(check).await??;
+        self.ensure_unneeded(ids, Removal::Erase { may_have_others })
     }
 
     /// Checks the stop of the hosts that `what` names as a whole. Also returns whether it names

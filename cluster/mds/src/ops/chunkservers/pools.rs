@@ -15,6 +15,7 @@ use spline_metadata::refusal::Refusal;
 use spline_scheduler::copyset_members::{Shape, Site, has_enough, plan_copysets};
 use spline_scheduler::pool_space::Space;
 use spline_scheduler::settings::COPYSETS_MAX;
+use spline_scheduler::survival::{Survival, coding_limit};
 use spline_scheduler::{Limits, ServerView, View, removal_safety};
 use spline_types::ordered::set_of;
 use spline_types::{DiskClass, PoolId, PoolName};
@@ -45,9 +46,22 @@ impl Cluster {
             let settings = context.config.scheduling();
             let mut pools = Space::of_all(state, &context.topology(), &settings, Instant::now());
             self.complete_pools(state, &mut pools, &self.watch.lock().past.growth);
+            self.add_coding_layout(state, &mut pools);
             pools
         };
         context.meta_log.read(all).await
+    }
+
+    /// Adds what follows from the disks of the pools that code, or still have coded data.
+    fn add_coding_layout(&self, state: &MetaState, pools: &mut [Space]) {
+        let mut view = None;
+        for space in pools.iter_mut().filter(|it| it.pool.code_after().is_some() || it.coded > 0) {
+            let all = view.get_or_insert_with(|| self.view(state, Instant::now()));
+            let own = all.of_pool(space.pool.id);
+            let codes = space.pool.code_after().is_some();
+            space.survival = Survival::of_pool(&own, codes);
+            space.coding_limit = if codes { coding_limit(&own) } else { None };
+        }
     }
 
     /// Creates a pool of the disks of a class, unless it exists as asked.

@@ -2,11 +2,11 @@
 //! Those with too few shards get empty ones.
 //!
 //! Called by [`crate::service`]. The steps are logged in this order, and each may be repeated: the
-//! ban, the return of layers, the losses of volumes, the restart of the copysets, the write-off of
-//! shards. Must never know:
-//! generated types.
+//! ban, the return of layers, the losses of volumes, the adoption of shards, the restart of the
+//! copysets, the write-off of shards. Must never know: generated types.
 
 use super::Cluster;
+use crate::ops::health::volumes_at_risk::some_volumes_in;
 use spline_metadata::MetaState;
 use spline_metadata::command::coding::CodingCommand;
 use spline_metadata::command::salvage::{SalvageCommand, VolumeLoss};
@@ -15,9 +15,10 @@ use spline_metadata::record::Volume;
 use spline_metadata::record::salvage::{Loss, LostRange, Stamp, Start, Verdict};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::closed_sessions::{ClosedEvidence, LogNeeds};
-use spline_scheduler::salvage_plan::{LostStripes, Plan, Planner, TERM_STEP};
+use spline_scheduler::salvage_plan::{DataLosses, Plan, Planner, TERM_STEP};
 use spline_scheduler::salvage_verdicts::{self, Answers, Evidence};
 use spline_scheduler::topology::{ReplicaReport, Topology};
+use spline_types::coding::{DATA_FRAGMENTS, ShardId};
 use spline_types::ordered::{map_of, set_of};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Level, LogPosition, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +30,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const ANSWERS_LIMIT: Duration = Duration::from_secs(30);
 /// Longest wait for the survivors to report again. An operator waits for the answer.
 const REPORTS_LIMIT: Duration = Duration::from_secs(15);
-/// Longest wait for new leaders to count their stripes. After it, any volume may have some there.
-const COUNTS_LIMIT: Duration = Duration::from_secs(5);
+/// Longest wait for survivors and new leaders to count their stripes. After it, any volume may have
+/// lost some there.
+const COUNTS_LIMIT: Duration = Duration::from_secs(12);
 /// A command with losses ends after so many volumes and ranges, which keeps it to about a megabyte.
 const LOSSES_AT_ONCE: usize = 8192;
 
@@ -109,8 +111,10 @@ impl Cluster {
         };
         self.context.meta_log.read(check).await??;
 
-        let (planned, stripes) = self.plan(lost)?;
-        if planned.is_empty() && stripes.is_empty() {
+        // A census may show a reason to refuse, which must come before the ban.
+        let (planned, unreadable) =
+            if is_confirmed { self.plan_with_counts(lost).await? } else { self.plan(lost)? };
+        if planned.is_empty() && unreadable.is_empty() {
             return Ok(Salvaged::default());
         }
         if is_confirmed {
@@ -119,8 +123,8 @@ impl Cluster {
         }
 
         self.wait_for_survivors(&planned).await?;
-        let (plan, stripes) = self.plan_with_counts(lost).await?;
-        let judgement = self.inquire(&plan, &stripes).await;
+        let (plan, unreadable) = self.plan_with_counts(lost).await?;
+        let judgement = self.inquire(&plan, &unreadable).await;
         self.evidence.lock().inquiry = None;
         let Judgement { salvaged, losses, flattens } = judgement?;
 
@@ -129,15 +133,9 @@ impl Cluster {
                 self.log(SalvageCommand::RestoreLayers(flattens)).await?;
             }
             self.record_losses(losses).await?;
+            self.adopt_shards(&unreadable).await?;
             self.log(SalvageCommand::Restart(plan.values().map(|it| it.restart).collect())).await?;
-            if !stripes.is_empty() {
-                tracing::warn!(copysets = stripes.len(), "lost shards are replaced by empty ones");
-                let lost = stripes.into_iter().map(|(id, it)| (id, it.shards)).collect();
-                self.context
-                    .meta_log
-                    .propose(Command::Coding(CodingCommand::WriteOff(lost)))
-                    .await?;
-            }
+            self.write_off_shards(unreadable).await?;
             self.context.metrics.operator("salvage");
             if !plan.is_empty() {
                 tracing::warn!(
@@ -211,28 +209,28 @@ impl Cluster {
         Ok(())
     }
 
-    fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<(Plan, LostStripes), Refusal> {
+    fn plan(&self, lost: &BTreeSet<ChunkserverId>) -> Result<(Plan, DataLosses), Refusal> {
         self.context.meta_log.peek(|state| {
             let (topology, evidence) = (self.context.topology(), self.evidence.lock());
             let (completeness, now) = (&evidence.completeness, Instant::now());
             let planner = Planner { state, topology: &topology, completeness, lost, now };
-            Ok((planner.plan()?, planner.lost_stripes()?))
+            let plan = planner.plan()?;
+            let unreadable = planner.data_losses(&plan)?;
+            Ok((plan, unreadable))
         })
     }
 
-    /// As [`Self::plan`], after a short wait for leaders that have yet to tell their coded volumes.
+    /// As [`Self::plan`], after a short wait for replicas that have yet to count their stripes.
     async fn plan_with_counts(
         &self,
         lost: &BTreeSet<ChunkserverId>,
-    ) -> Result<(Plan, LostStripes), Refusal> {
+    ) -> Result<(Plan, DataLosses), Refusal> {
         let begun = Instant::now();
         loop {
-            let (plan, stripes) = self.plan(lost)?;
-            // A copyset of the plan has no quorum, so no leader will tell.
-            let is_awaited =
-                stripes.iter().any(|(id, it)| it.volumes.is_none() && !plan.contains_key(id));
+            let (plan, unreadable) = self.plan(lost)?;
+            let is_awaited = unreadable.values().any(|loss| loss.awaits_report);
             if !is_awaited || begun.elapsed() > COUNTS_LIMIT {
-                return Ok((plan, stripes));
+                return Ok((plan, unreadable));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -266,7 +264,7 @@ impl Cluster {
 
     /// Collects the evidence of open sessions, also of those that begin meanwhile, and judges. One
     /// that is silent for a lease gives none.
-    async fn inquire(&self, plan: &Plan, stripes: &LostStripes) -> Result<Judgement, Refusal> {
+    async fn inquire(&self, plan: &Plan, unreadable: &DataLosses) -> Result<Judgement, Refusal> {
         let sessions = self.context.meta_log.peek(|state| salvage_verdicts::sessions(state, plan));
         let survivors = (plan.iter())
             .filter(|(_, it)| matches!(it.restart.start, Start::Survivor(_)))
@@ -281,7 +279,7 @@ impl Cluster {
         let give_up_at = Instant::now() + self.context.config.lease.min(ANSWERS_LIMIT);
         let judge = |state: &MetaState| {
             let is_over = Instant::now() >= give_up_at || !self.awaits_evidence(state);
-            is_over.then(|| self.judge_volumes(state, plan, stripes))
+            is_over.then(|| self.judge_volumes(state, plan, unreadable))
         };
         loop {
             if let Some(judgement) = self.context.meta_log.read(judge).await? {
@@ -303,13 +301,13 @@ impl Cluster {
         open.iter().any(|volume| !leases.left(volume.id, volume.epoch, now).is_zero())
     }
 
-    fn judge_volumes(&self, state: &MetaState, plan: &Plan, stripes: &LostStripes) -> Judgement {
+    fn judge_volumes(&self, state: &MetaState, plan: &Plan, unreadable: &DataLosses) -> Judgement {
         let losses = {
             let evidence = self.evidence.lock();
             salvage_verdicts::judge_volumes(
                 state,
                 plan,
-                stripes,
+                unreadable,
                 &evidence.answers,
                 &evidence.closed,
             )
@@ -318,7 +316,29 @@ impl Cluster {
             true => salvage_verdicts::doubted_flattens(state, plan),
             false => Vec::new(),
         };
-        Judgement { salvaged: summary(state, plan, stripes, &losses), losses, flattens }
+        Judgement { salvaged: summary(state, plan, unreadable, &losses), losses, flattens }
+    }
+
+    async fn adopt_shards(&self, unreadable: &DataLosses) -> Result<(), Refusal> {
+        for (id, change) in unreadable.iter().filter_map(|(id, it)| Some((*id, it.adoption?))) {
+            tracing::warn!(copyset = %id, shards = ?change.adopted, "a salvage has chosen shards");
+            self.context
+                .meta_log
+                .propose(Command::Coding(CodingCommand::Order(id, change)))
+                .await?;
+            self.context.metrics.operator("shards");
+        }
+        Ok(())
+    }
+
+    async fn write_off_shards(&self, unreadable: DataLosses) -> Result<(), Refusal> {
+        let mut lost = Vec::from_iter(unreadable.into_iter().map(|(id, it)| (id, it.written_off)));
+        lost.retain(|(_, shards)| !shards.is_empty());
+        if !lost.is_empty() {
+            tracing::warn!(copysets = lost.len(), "lost shards are replaced by empty ones");
+            self.context.meta_log.propose(Command::Coding(CodingCommand::WriteOff(lost))).await?;
+        }
+        Ok(())
     }
 
     async fn record_losses(&self, losses: BTreeMap<VolumeId, Option<Loss>>) -> Result<(), Refusal> {
@@ -337,6 +357,43 @@ impl Cluster {
 
     async fn log(&self, command: SalvageCommand) -> Result<(), Refusal> {
         self.context.meta_log.propose(Command::Salvage(command)).await.map(drop)
+    }
+}
+
+/// What the metadata alone tells about coded data without some hosts.
+pub(crate) struct ShardCount {
+    /// The copysets that have shards.
+    pub coded: usize,
+    /// Those that keep too few.
+    pub without_shards: usize,
+    /// The volumes that may have coded data in those, for people.
+    pub volumes: Option<String>,
+}
+
+impl ShardCount {
+    pub(crate) fn without(state: &MetaState, lost_hosts: &[String]) -> Self {
+        let hosts = state.hosts_by_chunkserver();
+        let stays = |shard: &ShardId| {
+            let is_lost = |host: &&str| lost_hosts.iter().any(|it| it.eq_ignore_ascii_case(host));
+            state.chunkserver(shard.chunkserver).is_some_and(|server| !server.gone)
+                && !hosts.get(&shard.chunkserver).is_some_and(is_lost)
+        };
+        let coded = || state.copysets().filter(|(_, row)| row.shards.table.shards.is_some());
+        let too_few = coded()
+            .filter(|(_, row)| row.shards.table.iter().filter(stays).count() < DATA_FRAGMENTS);
+        let too_few = set_of(too_few.map(|(id, _)| id));
+
+        // Snapshots and layers keep their stripes, whatever is set for the volume.
+        let may_be_coded = |volume: &Volume| {
+            !volume.attributes.stays_replicated
+                || state.volumes_below(volume).next().is_some()
+                || state.snapshots().of_volume(volume.id).next().is_some()
+        };
+        Self {
+            coded: coded().count(),
+            without_shards: too_few.len(),
+            volumes: some_volumes_in(state, &too_few, may_be_coded),
+        }
     }
 }
 
@@ -365,7 +422,7 @@ pub(super) fn missed_deletions(
 fn summary(
     state: &MetaState,
     plan: &Plan,
-    stripes: &LostStripes,
+    unreadable: &DataLosses,
     losses: &BTreeMap<VolumeId, Option<Loss>>,
 ) -> Salvaged {
     let judged = |(id, loss): (&VolumeId, &Option<Loss>)| {
@@ -388,11 +445,11 @@ fn summary(
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
 
     let empty = plan.values().filter(|it| matches!(it.restart.start, Start::Empty(_)));
-    let with_quorum = stripes.keys().filter(|id| !plan.contains_key(id)).count();
+    let with_quorum = unreadable.keys().filter(|id| !plan.contains_key(id)).count();
     Salvaged {
         copysets: plan.len() + with_quorum,
         empty_copysets: empty.count(),
-        without_shards: stripes.len(),
+        without_shards: unreadable.values().filter(|loss| !loss.written_off.is_empty()).count(),
         with_quorum,
         volumes,
     }

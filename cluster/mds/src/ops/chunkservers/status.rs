@@ -324,6 +324,7 @@ fn pool_levels(space: &Space) -> PoolLevels {
         ("spare", space.spare),
         ("coded", space.coded),
         ("saved", space.saved),
+        ("waste", space.waste),
     ];
     PoolLevels { name: space.pool.name.to_string(), bytes, full_in: space.full_in }
 }

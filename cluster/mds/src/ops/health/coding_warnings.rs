@@ -1,15 +1,19 @@
-//! Warnings about shards and stripes. Each is one line, however many copysets it concerns.
+//! Warnings about shards. Each is one line, however many copysets it concerns.
 //!
 //! Called by [`super::condition`].
 
 use super::Scene;
 use super::copyset_survey::{Health, Survey};
 use super::copyset_warnings::salvage_hint;
-use super::phrases::{NAMED_MAX, names};
+use super::phrases::names;
+use super::shard_layout::ShardLayout;
 use crate::condition::causes::Source;
-use crate::condition::{Condition, Kind, Writes};
+use crate::condition::{Condition, Kind, Writes, named};
+use spline_scheduler::survival::Place;
+use spline_types::Fault;
 use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
 use spline_types::ordered::set_of;
+use std::collections::BTreeMap;
 
 /// Adds all warnings about erasure coding.
 pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
@@ -18,7 +22,8 @@ pub(super) fn warn(condition: &mut Condition, scene: &Scene, survey: &Survey) {
         warn_of_shards(condition, scene, survey);
         warn_of_pauses(condition, scene, survey);
     }
-    warn_of_damage(condition, scene, survey);
+    warn_of_failures(condition, scene, survey);
+    warn_of_crowding(condition, scene, survey);
 }
 
 fn warn_of_shards(condition: &mut Condition, scene: &Scene, survey: &Survey) {
@@ -80,36 +85,62 @@ fn warn_of_pauses(condition: &mut Condition, scene: &Scene, survey: &Survey) {
         let warning = condition.warn(Writes::GoOn, Kind::CodingStopped, text);
         warning.follows_from(disks.into_iter().map(Source::Disk), effect);
     }
-
-    let mut failing = survey.copysets.iter().filter_map(|health| {
-        let trouble = &topology.coding(health.id).filter(|it| !it.trouble.is_empty())?.trouble;
-        (health.shards.absent().count() == 0).then_some((health.id, health.leader?, trouble))
-    });
-    if let Some((copyset, leader, why)) = failing.next() {
-        let text = format!(
-            "work on stripes keeps failing in {} of {total} copysets; see the other warnings, and \
-             the log of chunkserver {leader}: {why} copyset={copyset}",
-            failing.count() + 1
-        );
-        condition.warn_about(Kind::CodingStopped, "failing".into(), text);
-    }
 }
 
-fn warn_of_damage(condition: &mut Condition, scene: &Scene, survey: &Survey) {
-    let damaged =
-        |health: &Health| scene.topology.coding(health.id).map_or(0, |it| it.damaged_stripes);
-    let hit = || survey.copysets.iter().filter(|it| damaged(it) > 0 && !it.shards.waits());
-    let stripes = hit().map(damaged).fold(0, u64::saturating_add);
-    if stripes == 0 {
-        return;
+/// Also while a shard is absent, because that is when a rebuild runs.
+fn warn_of_failures(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let mut failing = survey.copysets.iter().filter_map(|health| {
+        let trouble =
+            &scene.topology.coding(health.id).filter(|it| !it.trouble.is_empty())?.trouble;
+        Some((health.id, health.leader?, trouble))
+    });
+    let Some((copyset, leader, why)) = failing.next() else { return };
+
+    let remedy = if why.contains(&Fault::NoSpace.to_string()) {
+        "each stripe needs room on six disks, so add a disk or delete data".to_owned()
+    } else {
+        format!("see the log of chunkserver {leader}")
+    };
+    let text = format!(
+        "work on stripes keeps failing in {} of {} copysets; {remedy}: {why} copyset={copyset}",
+        failing.count() + 1,
+        survey.copysets.len()
+    );
+    condition.warn_about(Kind::CodingStopped, "failing".into(), text);
+}
+
+fn warn_of_crowding(condition: &mut Condition, scene: &Scene, survey: &Survey) {
+    let layout = ShardLayout::of(scene);
+    let total = survey.copysets.len();
+
+    let crowded = Vec::from_iter(survey.copysets.iter().filter_map(|it| layout.crowded_domain(it)));
+    if !crowded.is_empty() {
+        let text = format!(
+            "{} of {total} copysets have more than two shards in one place ({}), whose loss would \
+             destroy their coded data: keep it running; the shards are moved once another host and \
+             zone has a free disk, so add one there, or move a disk back",
+            crowded.len(),
+            named(&Vec::from_iter(set_of(&crowded)))
+        );
+        condition.warn(Writes::GoOn, Kind::ShardsOnOneHost, text);
     }
 
-    let copysets = Vec::from_iter(hit().take(NAMED_MAX).map(|health| health.id.to_string()));
-    let text = format!(
-        "{stripes} stripes have too few sound fragments, so reads of some coded blocks fail until \
-         these are overwritten: restore the volumes whose reads fail from a backup, and delete \
-         their snapshots: copysets={}",
-        copysets.join(",")
-    );
-    condition.warn(Writes::GoOn, Kind::StripesDamaged, text);
+    let mut pools = BTreeMap::new();
+    let shared = survey.copysets.iter().filter_map(|copyset| {
+        let Place { host, device } = layout.shared_device(copyset)?;
+        let has_six =
+            *pools.entry(copyset.pool).or_insert_with(|| layout.has_six_devices(copyset.pool));
+        has_six.then(|| format!("{device} of {host}"))
+    });
+    let shared = Vec::from_iter(shared);
+    if !shared.is_empty() {
+        let text = format!(
+            "{} of {total} copysets have two shards on one disk ({}), so the loss of two disks may \
+             destroy their coded data: the shards are moved once another disk has room; if this \
+             lasts, add one",
+            shared.len(),
+            named(&Vec::from_iter(set_of(&shared)))
+        );
+        condition.warn(Writes::GoOn, Kind::ShardsOnOneDisk, text);
+    }
 }

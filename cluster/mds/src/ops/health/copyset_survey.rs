@@ -92,7 +92,8 @@ pub(crate) struct Health {
     pub leader: Option<ChunkserverId>,
     /// The last reported term of a leader.
     pub term: u64,
-    /// A member has not yet shown this metadata server that it keeps up.
+    /// A member has not yet shown this metadata server that it keeps up, or a shard that it is
+    /// complete.
     pub is_unproven: bool,
     /// Its shards.
     pub shards: ShardHealth,
@@ -153,8 +154,9 @@ impl Health {
             id,
             pool: copyset.pool,
             state,
+            is_unproven: shards.has_unlisted
+                || members.iter().any(|member| topology.may_lag(id, *member)),
             shards,
-            is_unproven: members.iter().any(|member| topology.may_lag(id, *member)),
             members,
             leader,
             term: topology.term(id),

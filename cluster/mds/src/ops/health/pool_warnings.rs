@@ -4,7 +4,7 @@
 
 use super::Scene;
 use super::copyset_survey::Survey;
-use super::phrases::{have, names, span};
+use super::phrases::{are, have, names, span};
 use super::space_phrases::{holds, remedy};
 use crate::condition::Kind;
 use crate::condition::{Condition, Writes};
@@ -20,7 +20,8 @@ const FILLS_UP_WITHIN: Duration = Duration::from_hours(7 * 24);
 const PURGE_SHOWN_FOR: Duration = Duration::from_hours(24);
 
 impl Condition {
-    /// Warns about a pool that fills up, or has had to purge its trash.
+    /// Warns about a pool that fills up, cannot free or code its data, or has had to purge its
+    /// trash.
     pub(crate) fn warn_of_space(&mut self, space: &Space, now_ms: u64) {
         let (pool, full_in) = (&space.pool, space.full_in);
         let (name, percent, left) = (&pool.name, space.percent(), ByteSize(space.available));
@@ -42,6 +43,25 @@ impl Condition {
                  top --sort bandwidth"
             );
             self.warn_about(Kind::PoolFillsUp, name.to_string(), text);
+        }
+
+        if space.held_back > 0 {
+            let text = format!(
+                "pool {name} cannot free {} of deleted stripes while {} away: start it, or if its \
+                 disk is lost for good, run spline cluster rm ID --lost; below level 8 also run \
+                 spline cluster upgrade",
+                ByteSize(space.held_back),
+                are(&space.held_back_by)
+            );
+            self.warn_about(Kind::SpaceHeldBack, name.to_string(), text);
+        }
+        if let Some(limit) = space.coding_limit {
+            let text = format!(
+                "pool {name} can code at most {}, because each stripe needs six disks on three or \
+                 more hosts, and the small ones are then full: add disks, or replace the small ones",
+                ByteSize(limit)
+            );
+            self.warn_about(Kind::CodingStopped, name.to_string(), text);
         }
 
         if let Some(EarlyPurge { name, at_ms }) = &pool.purged

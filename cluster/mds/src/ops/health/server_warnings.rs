@@ -12,7 +12,6 @@ use crate::condition::Kind;
 use crate::condition::causes::Source;
 use crate::condition::{Condition, Writes};
 use spline_metadata::record::Chunkserver;
-use spline_scheduler::topology::Unsound;
 use spline_types::ordered::set_of;
 use spline_types::{ChunkserverId, Level};
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,24 +117,10 @@ fn silence(scene: &Scene, server: &Chunkserver) -> (String, String) {
     )
 }
 
-/// Warns about what the checks of disks have found and could not put right.
+/// Warns about replicas that the checks of disks have found to differ.
 pub(super) fn warn_of_disks(condition: &mut Condition, scene: &Scene, survey: &Survey) {
-    let ids = || members(scene, survey).map(|server| server.id);
-    let finders = |count: fn(Unsound) -> u64| -> BTreeSet<_> {
-        ids().filter(|id| count(scene.topology.unsound(*id)) > 0).collect()
-    };
-    let damaged = finders(|found| found.blocks);
-    if !damaged.is_empty() {
-        let text = format!(
-            "{} damaged blocks that no other replica could repair: start chunkservers that are \
-             down, or restore the data that the log there names from a backup; then run spline \
-             cluster scrub",
-            have(&damaged)
-        );
-        condition.warn_about(Kind::Damaged, names(&damaged), text);
-    }
-
-    let differing = finders(|found| found.chunks);
+    let ids = members(scene, survey).map(|server| server.id);
+    let differing = set_of(ids.filter(|id| scene.topology.unsound(*id).chunks > 0));
     if !differing.is_empty() {
         let text = format!(
             "{} found replicas that differ, so a disk has lost writes: see the log there, and \

@@ -9,6 +9,7 @@ use spline_scheduler::topology::{
 use spline_types::{CopysetId, Level, ReplicaId, VolumeId};
 use std::time::Duration;
 
+mod coding;
 mod space;
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);

@@ -1,7 +1,10 @@
-//! The health of volumes: that of the worst copyset with their data.
+//! The health of volumes: that of the worst copyset with their data, unless some of their own
+//! blocks cannot be read. Invariant: `healthy_is_readable`.
 
 use super::Scene;
 use super::copyset_survey::{Health, PAUSE_PER_COPYSET};
+use super::damage_warnings;
+use super::shard_layout::ShardLayout;
 use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
@@ -16,19 +19,28 @@ use std::time::Instant;
 pub(crate) enum VolumeHealth {
     #[default]
     Healthy,
-    /// This metadata server has not heard from all chunkservers yet.
+    /// This metadata server has not heard all reports yet, or one does not say whose blocks are
+    /// damaged.
     Unknown,
     /// Some data has fewer replicas or shards than it should.
     Degraded,
     /// Some data survives no further loss.
     LastReplica,
+    /// Reads of some blocks fail.
+    Damaged,
     /// Some data can be neither read nor written.
     Unavailable,
 }
 
 impl VolumeHealth {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Healthy, Self::Unknown, Self::Degraded, Self::LastReplica, Self::Unavailable];
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Healthy,
+        Self::Unknown,
+        Self::Degraded,
+        Self::LastReplica,
+        Self::Damaged,
+        Self::Unavailable,
+    ];
 
     /// The word for programs and metric labels.
     pub(crate) const fn name(self) -> &'static str {
@@ -37,6 +49,7 @@ impl VolumeHealth {
             Self::Unknown => "unknown",
             Self::Degraded => "degraded",
             Self::LastReplica => "last_replica",
+            Self::Damaged => "damaged",
             Self::Unavailable => "unavailable",
         }
     }
@@ -57,16 +70,26 @@ impl VolumeHealth {
     }
 
     /// That of the coded data in a copyset.
-    fn of_coded(Health { shards, .. }: &Health, scene: &Scene) -> Self {
+    fn of_coded(copyset: &Health, scene: &Scene, layout: &ShardLayout) -> Self {
+        let shards = &copyset.shards;
         let is_unheard = |id| scene.topology.last_report(id).is_none();
-        match shards.whole() {
-            SHARDS => Self::Healthy,
-            _ if scene.topology.is_starting(scene.now) && shards.absent().any(is_unheard) => {
-                Self::Unknown
-            }
-            _ if shards.waits() => Self::Unavailable,
-            ..=DATA_FRAGMENTS => Self::LastReplica,
-            _ => Self::Degraded,
+        if scene.topology.is_starting(scene.now) && shards.absent().any(is_unheard) {
+            Self::Unknown
+        } else if shards.waits() {
+            Self::Unavailable
+        } else if shards.are_too_few() {
+            Self::Damaged
+        } else if shards.whole() <= DATA_FRAGMENTS
+            || layout.crowded_domain(copyset).is_some()
+            || layout.depends_on_one_device(copyset)
+        {
+            Self::LastReplica
+        } else if shards.whole() < SHARDS {
+            Self::Degraded
+        } else if shards.has_unlisted {
+            Self::Unknown
+        } else {
+            Self::Healthy
         }
     }
 }
@@ -75,36 +98,55 @@ impl VolumeHealth {
 pub(crate) struct VolumeSurvey {
     /// Only the copysets that are not healthy.
     copysets: HashMap<CopysetId, VolumeHealth>,
-    /// Only the volumes whose coded data is not healthy.
-    coded: HashMap<VolumeId, VolumeHealth>,
+    /// Only the volumes whose own blocks or coded data are not healthy.
+    volumes: HashMap<VolumeId, VolumeHealth>,
 }
 
 impl VolumeSurvey {
     /// `copysets` are all of the cluster.
     pub(crate) fn of(scene: &Scene, copysets: impl Iterator<Item = impl Borrow<Health>>) -> Self {
-        let mut survey = Self { copysets: HashMap::new(), coded: HashMap::new() };
+        let layout = ShardLayout::of(scene);
+        let mut survey = Self { copysets: HashMap::new(), volumes: HashMap::new() };
         for copyset in copysets {
-            let copyset = copyset.borrow();
-            let mut health = VolumeHealth::of(copyset, scene);
-            let of_coded = VolumeHealth::of_coded(copyset, scene);
-            if of_coded != VolumeHealth::Healthy {
-                match scene.topology.coded_volumes(copyset.id, scene.now) {
-                    Some(volumes) => volumes.into_iter().for_each(|volume| {
-                        let worst = survey.coded.entry(volume).or_default();
-                        *worst = of_coded.max(*worst);
-                    }),
-                    None => health = health.max(of_coded),
-                }
-            }
-            survey
-                .copysets
-                .extend((health != VolumeHealth::Healthy).then_some((copyset.id, health)));
+            survey.add(scene, &layout, copyset.borrow());
         }
         survey
     }
 
+    fn add(&mut self, scene: &Scene, layout: &ShardLayout, copyset: &Health) {
+        let mut of_all = VolumeHealth::of(copyset, scene);
+        let mut of_coded = VolumeHealth::of_coded(copyset, scene, layout);
+
+        let in_replicas = damage_warnings::in_replicas(scene, copyset);
+        let in_stripes = damage_warnings::in_stripes(scene, copyset);
+        for found in in_replicas.volumes().iter().chain(in_stripes.volumes()) {
+            self.worsen(found.volume, VolumeHealth::Damaged);
+        }
+        if in_replicas.has_more {
+            of_all = of_all.max(VolumeHealth::Unknown);
+        }
+        if in_stripes.has_more {
+            of_coded = of_coded.max(VolumeHealth::Unknown);
+        }
+
+        if of_coded != VolumeHealth::Healthy {
+            match scene.topology.coded_volumes(copyset.id, scene.now) {
+                Some(volumes) => volumes.into_iter().for_each(|id| self.worsen(id, of_coded)),
+                None => of_all = of_all.max(of_coded),
+            }
+        }
+        if of_all != VolumeHealth::Healthy {
+            self.copysets.insert(copyset.id, of_all);
+        }
+    }
+
+    fn worsen(&mut self, volume: VolumeId, health: VolumeHealth) {
+        let worst = self.volumes.entry(volume).or_default();
+        *worst = health.max(*worst);
+    }
+
     fn is_all_healthy(&self) -> bool {
-        self.copysets.is_empty() && self.coded.is_empty()
+        self.copysets.is_empty() && self.volumes.is_empty()
     }
 
     /// A clone also has the health of its layers.
@@ -113,8 +155,11 @@ impl VolumeSurvey {
             return VolumeHealth::Healthy;
         }
         let all = state.copysets_read_by(volume).filter_map(|id| self.copysets.get(&id));
-        let owners = state.layers(volume).map(|layer| layer.id.volume).chain([volume.id]);
-        all.chain(owners.filter_map(|id| self.coded.get(&id))).max().copied().unwrap_or_default()
+        // The snapshots of a flattened clone still read through to its layers.
+        let has_snapshots = state.snapshots().of_volume(volume.id).any(|(_, it)| it.layered);
+        let is_layered = volume.lineage.layered || has_snapshots;
+        let owners = state.volumes_below(volume).filter(|_| is_layered).chain([volume.id]);
+        all.chain(owners.filter_map(|id| self.volumes.get(&id))).max().copied().unwrap_or_default()
     }
 
     /// The higher, the more a volume needs an operator. A loss that is not accepted comes first.

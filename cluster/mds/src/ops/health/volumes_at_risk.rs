@@ -9,7 +9,18 @@ use std::collections::BTreeSet;
 /// The first volumes with data in these copysets, and how many more there are; `None` if there is
 /// none. Reads all segments.
 pub(crate) fn volumes_in(state: &MetaState, copysets: &BTreeSet<CopysetId>) -> Option<String> {
-    let is_hit = |volume: &&Volume| state.copysets_read_by(volume).any(|id| copysets.contains(&id));
+    some_volumes_in(state, copysets, |_| true)
+}
+
+/// As [`volumes_in`], for the volumes that are meant.
+pub(crate) fn some_volumes_in(
+    state: &MetaState,
+    copysets: &BTreeSet<CopysetId>,
+    is_meant: impl Fn(&Volume) -> bool,
+) -> Option<String> {
+    let is_hit = |volume: &&Volume| {
+        is_meant(volume) && state.copysets_read_by(volume).any(|id| copysets.contains(&id))
+    };
     let mut hit = state.owners().filter(is_hit);
 
     let named = Vec::from_iter(hit.by_ref().take(NAMED_MAX).map(label));
@@ -20,7 +31,7 @@ pub(crate) fn volumes_in(state: &MetaState, copysets: &BTreeSet<CopysetId>) -> O
     }
 }
 
-fn label(volume: &Volume) -> String {
+pub(super) fn label(volume: &Volume) -> String {
     match (volume.lineage.deleted, volume.trashed) {
         (true, _) => format!("{} (its snapshots)", volume.name),
         (false, Some(_)) => format!("{} (in the trash)", volume.name),

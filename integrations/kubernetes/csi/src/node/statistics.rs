@@ -39,6 +39,7 @@ pub(super) fn condition(on_node: String, replicas: ReplicaHealth) -> pb::VolumeC
         (_, VolumeHealth::Unavailable) => {
             "its data has no quorum, and requests wait: see spline status"
         }
+        (_, VolumeHealth::Damaged) => "some of its blocks cannot be read: see spline status",
         (_, VolumeHealth::LastReplica) => {
             "some of its data has one replica left: see spline status"
         }

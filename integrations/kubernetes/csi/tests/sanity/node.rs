@@ -299,6 +299,7 @@ async fn the_condition_has_the_health_of_the_replicas() -> anyhow::Result<()> {
         ("unknown", "", false, "has not told"),
         ("degraded", "", true, "lacks a replica"),
         ("last_replica", "", true, "one replica left"),
+        ("damaged", "", true, "cannot be read"),
         ("unavailable", "", true, "no quorum"),
         ("healthy", "unknown", true, "spline volume losses"),
     ] {

@@ -11,10 +11,12 @@ use spline_types::{ChunkserverId, CopysetId};
 pub(crate) struct ShardHealth {
     /// Their chunkservers, by position. Empty if it has none.
     pub disks: Vec<ChunkserverId>,
-    /// Those that are not whole. Empty if it has no stripes.
+    /// Those that are known not to be whole. Empty if it has no stripes.
     pub(in crate::ops::health) troubles: Vec<(ChunkserverId, ShardState)>,
     /// A salvage has listed what the lost ones had.
     is_written_off: bool,
+    /// It has stripes, and no leader has told yet whether some running shard is complete.
+    pub(in crate::ops::health) has_unlisted: bool,
 }
 
 impl ShardHealth {
@@ -22,15 +24,18 @@ impl ShardHealth {
         let Scene { state, topology, now, .. } = *scene;
         let shards = row.shards.table.iter().filter(|_| topology.may_have_stripes(id, row, now));
         let states = shards.map(|it| (it.chunkserver, topology.shard_state(state, id, it, now)));
-        let troubles = Vec::from_iter(states.filter(|(_, state)| *state != ShardState::Whole));
+        let mut troubles = Vec::from_iter(states.filter(|(_, state)| *state != ShardState::Whole));
+        let has_unlisted = troubles.iter().any(|(_, state)| *state == ShardState::Unlisted);
+        troubles.retain(|(_, state)| *state != ShardState::Unlisted);
         Self {
             disks: row.shards.table.iter().map(|shard| shard.chunkserver).collect(),
             is_written_off: troubles.len() == row.shards.written_off.len(),
             troubles,
+            has_unlisted,
         }
     }
 
-    /// The shards that have all their fragments.
+    /// The shards that are not known to lack fragments.
     pub(in crate::ops::health) fn whole(&self) -> usize {
         SHARDS - self.troubles.len()
     }
@@ -40,9 +45,14 @@ impl ShardHealth {
         self.troubles.iter().filter(|(_, state)| !state.serves()).map(|(id, _)| *id)
     }
 
+    /// Whether too few shards answer to read any stripe.
+    pub(in crate::ops::health) fn are_too_few(&self) -> bool {
+        SHARDS - self.absent().count() < DATA_FRAGMENTS
+    }
+
     /// Whether reads of coded data wait.
     pub(in crate::ops::health) fn waits(&self) -> bool {
-        SHARDS - self.absent().count() < DATA_FRAGMENTS && !self.is_written_off
+        self.are_too_few() && !self.is_written_off
     }
 
     /// What is wrong, for people.
