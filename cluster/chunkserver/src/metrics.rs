@@ -115,6 +115,12 @@ declare_metrics! {
         /// Chunks in which scrubbing has found other data on another replica.
         pub differing: Counter => "differing_chunks", "chunks that differ between replicas";
         pub repaired: Counter => "blocks_mended", "damaged blocks written again from a peer";
+        pub outvoted: Counter
+            => "blocks_outvoted", "blocks here that differed from the majority of replicas";
+        pub rescued: Counter
+            => "blocks_rescued", "sound blocks kept in place of damaged ones of a replica transfer";
+        pub old_checksum_bytes: Gauge
+            => "old_checksum_bytes", "replicated data that may still have checksums of level 7";
         pub lost_chunks: Counter => "lost_chunks", "chunks with parts missing at a start";
 
         pub fenced: Counter => "fenced", "logged commands refused by the fence";

@@ -10,14 +10,17 @@ pub mod blobs;
 pub mod checkpoint;
 pub mod command;
 pub(crate) mod fence;
+pub(crate) mod findings_files;
 mod last_change;
 pub mod transfer;
 
 use crate::blocking::{blocking, to_completion};
 use crate::metrics::Metrics;
+use crate::store::chunk::PIECE_BLOCKS;
 use crate::store::chunk_map::Slot;
+use crate::store::known_damage::BlockStates;
 use crate::store::resource_waits::WaitGuard;
-use crate::store::{ChunkStore, Disk, Maps, Miss, StoreError, UnsyncedChanges};
+use crate::store::{ChunkStore, Disk, MapId, Maps, Miss, StoreError, UnsyncedChanges};
 use checkpoint::Meta;
 use checkpoint::map_file::MapFile;
 use command::{Command, encode_answer};
@@ -27,8 +30,8 @@ use last_change::{Freshness, PieceIndexes};
 use spline_atomic_file::sync_directory;
 use spline_process::resource_shortage::Shortage;
 use spline_raft::{
-    Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, SnapshotSink, SnapshotSource,
-    StateMachine,
+    Answer, Checkpoint, CheckpointJob, Hold, LogCommand, LogPosition, NodeId, SnapshotSink,
+    SnapshotSource, StateMachine,
 };
 use spline_types::coding::ShardTable;
 use spline_types::space::{Fill, TransferSpace};
@@ -56,6 +59,8 @@ pub struct ReplicaFiles {
     /// Chunks that were arriving with a replica transfer.
     pub arriving: IncomingMaps,
     map_file: MapFile,
+    damage: BlockStates,
+    is_renewed: bool,
 }
 
 impl ReplicaFiles {
@@ -76,7 +81,10 @@ impl ReplicaFiles {
             .chain(arriving.maps.values_mut());
         maps.for_each(|map| disk.slabs.claim(Arc::make_mut(map)));
         meta.maps.extend(map_file.maps.clone());
-        Ok(Self { meta, arriving, map_file })
+
+        let damage = findings_files::load_damage(dir);
+        let is_renewed = findings_files::is_renewed(dir);
+        Ok(Self { meta, arriving, map_file, damage, is_renewed })
     }
 
     /// Returns the claimed slots, each as often as it was claimed.
@@ -90,6 +98,8 @@ impl ReplicaFiles {
 pub struct Shared {
     /// The copyset's id.
     pub copyset: CopysetId,
+    /// This replica's node. `None` only without raft.
+    node: Option<NodeId>,
     /// Its directory.
     pub dir: PathBuf,
     /// Its chunks.
@@ -106,6 +116,8 @@ pub struct Shared {
     pub installs: AtomicU64,
     /// Counts the stripes that were begun for chunks without one.
     first_stripes: AtomicU64,
+    /// The bytes with old checksums that the last scrub has left; `None` if that is not known.
+    pub old_checksum_bytes: Mutex<Option<u64>>,
     /// Held while damaged blocks are repaired.
     pub repairing: tokio::sync::Mutex<()>,
     /// Takes the damage that a replica transfer finds. Set when the replica runs.
@@ -144,14 +156,18 @@ impl Shared {
         disk: Arc<Disk>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let ReplicaFiles { meta: mut durable, arriving, map_file } = found;
+        let ReplicaFiles { meta: mut durable, arriving, map_file, damage, is_renewed } = found;
         let store = ChunkStore::new(disk, copyset, &std::mem::take(&mut durable.maps));
+        for ((chunk, block), state) in damage {
+            store.damage().note(chunk, block, state);
+        }
         let incoming = Arc::new(IncomingChunks::new(&store, arriving).into());
         let fence = RwLock::new(durable.fence.clone());
         let freshness = map_file.freshness.iter().map(|(id, changed_at)| (*id, [*changed_at; _]));
 
         Self {
             copyset,
+            node: None,
             dir,
             store,
             fence,
@@ -159,6 +175,7 @@ impl Shared {
             begun: AtomicU64::default(),
             installs: AtomicU64::default(),
             first_stripes: AtomicU64::default(),
+            old_checksum_bytes: Mutex::new(is_renewed.then_some(0)),
             repairing: tokio::sync::Mutex::default(),
             repairer: OnceLock::new(),
             starved: AtomicBool::default(),
@@ -180,6 +197,12 @@ impl Shared {
     #[must_use]
     pub fn with_admission(self, admission: Arc<TransferAdmission>) -> Self {
         Self { account: Account::new(admission), ..self }
+    }
+
+    /// Makes it follow the verdicts of scrubs about this node.
+    #[must_use]
+    pub fn with_node(self, node: NodeId) -> Self {
+        Self { node: Some(node), ..self }
     }
 
     /// What the transfer to this replica has and lacks of the disk.
@@ -245,6 +268,13 @@ impl Shared {
     /// For each piece of a chunk, an index after which it has not changed on this replica.
     pub fn changed(&self, chunk: ChunkId) -> PieceIndexes {
         self.freshness().here(chunk)
+    }
+
+    /// Whether a block of a map is certainly as it was after the entry `index`, and in its slot if
+    /// it was then.
+    pub fn is_unchanged(&self, map: MapId, block: u32, index: u64) -> bool {
+        let changed = self.changed(map.chunk)[(block / PIECE_BLOCKS) as usize];
+        (map.is_kept() || changed <= index) && self.last_coded() <= index
     }
 
     /// An index after which no blocks have left their slots for a stripe.

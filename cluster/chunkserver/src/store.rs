@@ -17,6 +17,7 @@ pub mod checksum;
 pub mod chunk;
 pub mod chunk_map;
 pub(crate) mod chunk_store;
+pub mod known_damage;
 pub(crate) mod map_history;
 pub mod open_file_limit;
 pub mod part_hash;

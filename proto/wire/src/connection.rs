@@ -7,7 +7,7 @@
 
 use crate::access::check_server;
 use crate::error::WireError;
-use crate::frame::{Frame, FrameRef, HEADER_BYTES, Head, Kind, Received, crc32c};
+use crate::frame::{Frame, FrameRef, HEADER_BYTES, Head, Kind, Received};
 use crate::greeting::{Greeting, Identity, REASON_BYTES_MAX};
 use crate::outbox::{Closed, Outbox, TrySendError, WeakOutbox};
 use crate::tcp_info::{self, Segments};
@@ -306,8 +306,9 @@ impl FrameSender {
     /// # Errors
     /// As there.
     pub fn try_send_copy(&self, frame: FrameRef<'_>) -> Result<(), TrySendError> {
-        let header = frame.header(self.version).ok_or(TrySendError::Closed)?;
-        self.outbox.try_send_copy([&header, frame.meta, frame.payload])
+        let (header, meta) =
+            frame.header(self.version, self.level()).ok_or(TrySendError::Closed)?;
+        self.outbox.try_send_copy([&header, meta.as_deref().unwrap_or(frame.meta), frame.payload])
     }
 
     /// Queues a ping that fills several packets. If there is no room, the missing answer says as
@@ -491,7 +492,7 @@ impl FrameReceiver {
                     continue;
                 }
                 let PartialFrame { head, meta, payload } = self.partial.take().expect("just seen");
-                return finish(head, meta, payload.freeze()).map(Some);
+                return head.finish(meta, payload.freeze()).map(Some);
             }
             let wanted = match self.take_buffered()? {
                 Buffered::Frame(frame) => return Ok(Some(frame)),
@@ -538,7 +539,7 @@ impl FrameReceiver {
         let meta = front.split_off(HEADER_BYTES).freeze();
         if self.buffer.len() >= head.payload_bytes {
             let payload = self.buffer.split_to(head.payload_bytes).freeze();
-            return finish(head, meta, payload).map(Buffered::Frame);
+            return head.finish(meta, payload).map(Buffered::Frame);
         }
 
         let mut payload = ending_on_a_page(head.payload_bytes);
@@ -566,14 +567,6 @@ enum Buffered {
     PartialFrame,
     /// The buffer must hold this many bytes before the next step.
     Needs(usize),
-}
-
-fn finish(head: Head, meta: Bytes, payload: Bytes) -> Result<Received, WireError> {
-    let Head { kind, request, payload_crc, .. } = head;
-    if crc32c(&payload) != payload_crc {
-        return Err(WireError::Payload { kind, request });
-    }
-    Ok(Received { kind, request, meta, payload })
 }
 
 #[cfg(test)]

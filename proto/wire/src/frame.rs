@@ -5,10 +5,15 @@
 //! payload length u32 | CRC-32C of the header (with this field zero) and meta u32 | CRC-32C of the
 //! payload u32.
 //!
+//! From level 8 on, kind 13 is a chunk reply whose meta ends with a seed u64. In place of the
+//! payload's CRC it has the low 32 bits of the XXH3 with that seed, which a chunkserver has stored.
+//!
 //! `bounded`: lengths are checked against their limits before anything is allocated for them.
 
 use crate::error::WireError;
 use bytes::Bytes;
+use spline_types::Level;
+use twox_hash::XxHash3_64;
 
 /// First bytes of every frame: `SPLF`.
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SPLF");
@@ -23,6 +28,8 @@ pub const PAYLOAD_BYTES_MAX: u32 = 33 << 20;
 const SHORT_META_BYTES: usize = 96;
 
 const CRC_AT: usize = 24;
+/// The number of a [`Kind::ChunkReply`] with a [`PayloadSum::Seeded`].
+const SEEDED_REPLY: u16 = 13;
 
 /// A meta that needs no allocation.
 #[derive(Clone, Copy, Debug)]
@@ -148,8 +155,15 @@ impl Frame {
     pub fn header(&self, version: u16) -> Option<[u8; HEADER_BYTES]> {
         let payload_crc = crc32c_of_parts(self.payload.iter().map(Bytes::as_ref));
         let (meta_bytes, payload_bytes) = (self.meta.len(), self.payload_bytes());
-        Head { kind: self.kind, request: self.request, meta_bytes, payload_bytes, payload_crc }
-            .encode(version, &self.meta)
+        Head {
+            kind: self.kind,
+            request: self.request,
+            meta_bytes,
+            payload_bytes,
+            payload_crc,
+            is_seeded: false,
+        }
+        .encode(version, &self.meta)
     }
 }
 
@@ -184,17 +198,58 @@ pub struct FrameRef<'a> {
     pub meta: &'a [u8],
     /// Its payload.
     pub payload: &'a [u8],
-    /// The [`crc32c`] of the payload, if the sender knows it.
-    pub payload_crc: Option<u32>,
+    /// A checksum of the payload, if the sender knows one.
+    pub payload_sum: Option<PayloadSum>,
+}
+
+/// A checksum that the sender of a payload need not compute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PayloadSum {
+    /// Its [`crc32c`].
+    Crc(u32),
+    /// The low 32 bits of its XXH3. Only chunk replies carry it, and only from level 8 on.
+    Seeded {
+        /// The seed of the hash.
+        seed: u64,
+        /// The checksum.
+        sum: u32,
+    },
 }
 
 impl FrameRef<'_> {
-    /// As [`Frame::header`].
-    pub(crate) fn header(&self, version: u16) -> Option<[u8; HEADER_BYTES]> {
-        let Self { kind, request, meta, payload, payload_crc } = *self;
-        let payload_crc = payload_crc.unwrap_or_else(|| crc32c(payload));
-        Head { kind, request, meta_bytes: meta.len(), payload_bytes: payload.len(), payload_crc }
-            .encode(version, meta)
+    /// As [`Frame::header`]. Also returns the meta to send, if that is not the frame's own.
+    pub(crate) fn header(
+        &self,
+        version: u16,
+        level: Level,
+    ) -> Option<([u8; HEADER_BYTES], Option<ShortMeta>)> {
+        let Self { kind, request, meta, payload, payload_sum } = *self;
+        let mut with_seed = None;
+        let payload_crc = match payload_sum {
+            Some(PayloadSum::Crc(crc)) => crc,
+            Some(PayloadSum::Seeded { seed, sum })
+                if kind == Kind::ChunkReply
+                    && level >= Level::SEEDED_CHECKSUMS
+                    && meta.len() + size_of_val(&seed) <= SHORT_META_BYTES =>
+            {
+                let longer = with_seed.insert(ShortMeta { length: meta.len(), ..ShortMeta::EMPTY });
+                longer.bytes[..meta.len()].copy_from_slice(meta);
+                longer.put(seed.to_le_bytes());
+                sum
+            }
+            _ => crc32c(payload),
+        };
+
+        let meta = with_seed.as_deref().unwrap_or(meta);
+        let head = Head {
+            kind,
+            request,
+            meta_bytes: meta.len(),
+            payload_bytes: payload.len(),
+            payload_crc,
+            is_seeded: with_seed.is_some(),
+        };
+        Some((head.encode(version, meta)?, with_seed))
     }
 }
 
@@ -210,11 +265,33 @@ pub struct Head {
     pub meta_bytes: usize,
     /// Bytes of payload that follow the meta.
     pub payload_bytes: usize,
-    /// Expected CRC-32C of the payload.
+    /// Expected checksum of the payload.
     pub payload_crc: u32,
+    /// Whether that is a [`PayloadSum::Seeded`], whose seed ends the meta.
+    pub is_seeded: bool,
 }
 
 impl Head {
+    /// Verifies the payload, and returns the frame.
+    pub(crate) fn finish(self, mut meta: Bytes, payload: Bytes) -> Result<Received, WireError> {
+        let Self { kind, request, payload_crc, is_seeded, .. } = self;
+        let found = if is_seeded {
+            let Some((rest, seed)) = meta.split_last_chunk() else {
+                return Err(WireError::Payload { kind, request });
+            };
+            let hash = XxHash3_64::oneshot_with_seed(u64::from_le_bytes(*seed), &payload);
+            meta.truncate(rest.len());
+            hash as u32
+        } else {
+            crc32c(&payload)
+        };
+
+        if found != payload_crc {
+            return Err(WireError::Payload { kind, request });
+        }
+        Ok(Received { kind, request, meta, payload })
+    }
+
     /// `None` if a length is above its limit.
     fn encode(&self, version: u16, meta: &[u8]) -> Option<[u8; HEADER_BYTES]> {
         let meta_bytes = u32::try_from(self.meta_bytes).ok().filter(|&n| n <= META_BYTES_MAX)?;
@@ -223,7 +300,8 @@ impl Head {
         let mut header = [0; HEADER_BYTES];
         header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&version.to_le_bytes());
-        header[6..8].copy_from_slice(&(self.kind as u16).to_le_bytes());
+        let kind = if self.is_seeded { SEEDED_REPLY } else { self.kind as u16 };
+        header[6..8].copy_from_slice(&kind.to_le_bytes());
         header[8..16].copy_from_slice(&self.request.to_le_bytes());
         header[16..20].copy_from_slice(&meta_bytes.to_le_bytes());
         header[20..24].copy_from_slice(&payload.to_le_bytes());
@@ -253,6 +331,8 @@ impl Head {
         }
 
         let kind = u16::from_le_bytes([k0, k1]);
+        let is_seeded = kind == SEEDED_REPLY;
+        let kind = if is_seeded { Kind::ChunkReply as u16 } else { kind };
         let Some(kind) = Kind::from_number(kind) else { return bad("unknown kind", kind.into()) };
 
         let meta = u32::from_le_bytes([l0, l1, l2, l3]);
@@ -270,6 +350,7 @@ impl Head {
             meta_bytes: meta as usize,
             payload_bytes: payload as usize,
             payload_crc: u32::from_le_bytes([p0, p1, p2, p3]),
+            is_seeded,
         })
     }
 

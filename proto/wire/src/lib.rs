@@ -39,7 +39,7 @@ pub use connection::{
     Connection, FrameReceiver, FrameSender, accept, accept_if, connect, introduce, split,
 };
 pub use error::WireError;
-pub use frame::{Frame, FrameRef, Kind, Received};
+pub use frame::{Frame, FrameRef, Kind, PayloadSum, Received};
 pub use greeting::{Greeting, Identity, Party};
 pub use outbox::{Closed, TrySendError};
 pub use tcp_info::Segments;

@@ -126,11 +126,13 @@ impl Copyset {
             repair::restore_lost(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let repairing =
             repair::repair_outgoing(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let retrying =
+            repair::repair_known(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let freeing = freeing::run(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(futures_util::future::join3(restoring, repairing, freeing))
-                .await
+            let tasks = futures_util::future::join4(restoring, repairing, retrying, freeing);
+            stop.run_until_cancelled(tasks).await
         });
         Self {
             shared,

@@ -469,7 +469,8 @@ impl Copysets {
         }
 
         let shared = Shared::new(id, dir, found, Arc::clone(&self.disk), Arc::clone(&self.metrics));
-        let shared = Arc::new(shared.with_admission(Arc::clone(&self.admission)));
+        let shared = shared.with_admission(Arc::clone(&self.admission));
+        let shared = Arc::new(shared.with_node(node_of(replica)));
         let machine = CopysetMachine::new(Arc::clone(&shared));
         let group = match self
             .host

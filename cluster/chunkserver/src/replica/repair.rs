@@ -1,10 +1,11 @@
 //! Repairs damaged blocks with the data of the peers.
 //!
 //! The copyset calls this when a read finds damage, and at its start for chunks of which a slab is
-//! missing. Must not know: who reads, what a session is.
+//! missing. What stays damaged is left to [`background`]. Must not know: who reads, what a session
+//! is.
 //!
-//! A matching checksum does not prove that a peer has the right version of a block: all versions of
-//! a block that ends with its own crc32c have the same one. So a block is taken only from a peer
+//! A matching checksum does not prove that a peer has the right version of a block: it may be a
+//! CRC, or the disk may have lost the write of the checksum. So a block is taken only from a peer
 //! that is in the same state as this replica (`replicas_identical`):
 //! - before the peer is asked, it has applied every entry that this replica had begun to apply;
 //! - when it has answered, it has begun no entry that this replica has not applied;
@@ -19,9 +20,11 @@
 //! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
 //! back in the space that it had.
 
+mod background;
 mod hashes;
 mod transfer_repair;
 
+pub use background::repair_known;
 pub use hashes::{HashRequest, Hashes};
 pub use transfer_repair::repair_outgoing;
 
@@ -30,26 +33,33 @@ use crate::state_machine::Shared;
 use crate::store::checksum::crc32c;
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::{PARTS, parts_of};
+use crate::store::known_damage::BlockState;
 use crate::store::{Chunk, MapId, StoreError};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use spline_raft::{Group, GroupStatus, NodeId};
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{
-    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq,
+    ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Level, Seq,
     Unavailable, View, VolumeId,
 };
 use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// Longest wait for one peer, and for one of the two replicas to catch up with the other. Damage is
 /// rare, so each request makes a new connection.
 const PEEK_LIMIT: Duration = Duration::from_secs(1);
+/// How long the bytes of a block without a checksum wait for the answers of further peers.
+const SECOND_ANSWER_WAIT: Duration = Duration::from_millis(100);
+/// How long the repair of several blocks goes on although peers lag or do not answer.
+const SERIES_LIMIT: Duration = Duration::from_secs(2);
 /// Longest wait while other blocks of the copyset are repaired.
 const LOCK_LIMIT: Duration = Duration::from_secs(5);
 /// How often to check whether a replica has caught up with the other.
@@ -60,6 +70,9 @@ const PIECE_BYTES: u32 = 1 << 20;
 const REPLAY_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Pause before lost chunks that no peer could provide are tried again.
 const LOST_RETRY: Duration = Duration::from_secs(2);
+/// The digest of a chunk that has blocks without a checksum.
+const UNKNOWN_DIGEST: u64 = u64::MAX;
+const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 
 /// Why a block is still damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -70,6 +83,18 @@ pub enum RepairFailure {
     Unreachable,
     /// A peer may have it once one of the two has caught up with the other.
     NotYet,
+}
+
+impl RepairFailure {
+    /// What it means for a block of this map.
+    fn state_in(self, map: MapId) -> BlockState {
+        match self {
+            Self::NoSource if map.is_kept() => BlockState::LostInSnapshots,
+            Self::NoSource => BlockState::Lost,
+            Self::Unreachable => BlockState::Unrepaired,
+            Self::NotYet => BlockState::Suspected,
+        }
+    }
 }
 
 /// How far a replica has applied the log.
@@ -89,6 +114,9 @@ pub struct Peek {
     /// As [`crate::store::Chunk::content_digest`], with the clone bitmap and the coded blocks mixed
     /// in, and 0 if there is no chunk.
     pub digest: u64,
+    /// A digest of the clone bitmap and the coded blocks alone. It is told from level 8 on, where
+    /// equal data may have different checksums.
+    pub history: Option<u32>,
 }
 
 /// The offset in a peek without length that asks for [`Peek`] instead of only [`Progress`]. Older
@@ -123,18 +151,24 @@ impl Peek {
     /// Looks at a chunk of this replica. `None` if its content is not known.
     pub async fn here(shared: &Shared, group: &Group, id: MapId) -> Option<Self> {
         let applied = Progress::of(shared, &group.status()).applied;
-        let digest = match shared.store.visit(id) {
-            Some(chunk) => digest_of(&chunk).await.filter(|_| shared.store.still_has(&chunk))?,
-            None => 0,
+        let (content, history) = match shared.store.visit(id) {
+            Some(chunk) => digests_of(&chunk).await.filter(|_| shared.store.still_has(&chunk))?,
+            None => (Some(0), 0),
         };
-        let begun = Progress::of(shared, &group.status()).begun;
-        Some(Self { progress: Progress { applied, begun }, digest })
+        let progress = Progress { applied, begun: Progress::of(shared, &group.status()).begun };
+
+        let digest = content.map(|content| content ^ u64::from(history));
+        if shared.level() < Level::SEEDED_CHECKSUMS {
+            return Some(Self { progress, digest: digest?, history: None });
+        }
+        Some(Self { progress, digest: digest.unwrap_or(UNKNOWN_DIGEST), history: Some(history) })
     }
 
     /// Encodes the answer to a peer.
     pub fn encode(self) -> Bytes {
         let mut out = self.progress.encode().to_vec();
         out.put_u64_le(self.digest);
+        self.history.iter().for_each(|history| out.put_u32_le(*history));
         out.into()
     }
 
@@ -142,11 +176,13 @@ impl Peek {
     fn decode(mut answer: &[u8]) -> Option<Self> {
         let progress = Progress::decode(answer)?;
         answer.advance(16);
-        Some(Self { progress, digest: answer.try_get_u64_le().ok()? })
+        let digest = answer.try_get_u64_le().ok()?;
+        Some(Self { progress, digest, history: answer.try_get_u32_le().ok() })
     }
 }
 
-async fn digest_of(chunk: &Chunk) -> Option<u64> {
+/// Returns the digests of a map's checksums, if all are known, and of its history.
+async fn digests_of(chunk: &Chunk) -> Option<(Option<u64>, u32)> {
     let map = chunk.map();
     let mut bits: Vec<_> =
         map.history.bitmap.iter().flat_map(|bitmap| bitmap.0).flat_map(u64::to_le_bytes).collect();
@@ -156,8 +192,8 @@ async fn digest_of(chunk: &Chunk) -> Option<u64> {
     }
 
     // The digest reads the map again, which may have changed by then.
-    let digest = chunk.content_digest().await.ok()?? ^ u64::from(crc32c(&bits));
-    (chunk.map().history.coded == map.history.coded).then_some(digest)
+    let content = chunk.content_digest().await.ok()?;
+    (chunk.map().history.coded == map.history.coded).then(|| (content, crc32c(&bits)))
 }
 
 /// The map that a peek means. The era of a snapshot's view is the one until which the map is kept.
@@ -237,7 +273,7 @@ impl Progress {
 /// Repairs a block of a chunk, and other blocks of the chunk that can be repaired in the same way.
 ///
 /// # Errors
-/// If the block is still damaged.
+/// If the block is still damaged. It is then tried again in the background.
 pub async fn repair(
     shared: &Arc<Shared>,
     group: &Group,
@@ -245,9 +281,52 @@ pub async fn repair(
     id: MapId,
     block: u32,
 ) -> Result<(), RepairFailure> {
-    let _guard = tokio::time::timeout(LOCK_LIMIT, shared.repairing.lock())
-        .await
-        .map_err(|_| RepairFailure::NotYet)?;
+    let outcome = repair_once(shared, group, server, id, block).await;
+    // The peers may have dropped a dead map already.
+    if let Err(failure) = outcome
+        && shared.keeps(id)
+    {
+        shared.store.damage().note(id.chunk, block, failure.state_in(id));
+    }
+    outcome
+}
+
+/// Repairs all damaged blocks in a range of a map. One that fails does not stop the others.
+///
+/// # Errors
+/// The failure that is most likely to pass.
+async fn repair_range(
+    shared: &Arc<Shared>,
+    group: &Group,
+    server: &ServerState,
+    id: MapId,
+    blocks: Range<u32>,
+) -> Result<(), RepairFailure> {
+    let Some(map) = shared.store.get(id) else { return Ok(()) };
+    let verify = async |blocks| map.verify(blocks).await.or(Err(RepairFailure::NotYet));
+    let end = Instant::now() + SERIES_LIMIT;
+
+    let mut failure = None;
+    for block in verify(blocks).await? {
+        if failure > Some(RepairFailure::NoSource) && Instant::now() >= end {
+            map.suspect(block);
+        // One repair may restore the neighbours too.
+        } else if !verify(block..block + 1).await?.is_empty() {
+            failure = failure.max(repair(shared, group, server, id, block).await.err());
+        }
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+async fn repair_once(
+    shared: &Arc<Shared>,
+    group: &Group,
+    server: &ServerState,
+    id: MapId,
+    block: u32,
+) -> Result<(), RepairFailure> {
+    let _guard =
+        timeout(LOCK_LIMIT, shared.repairing.lock()).await.map_err(|_| RepairFailure::NotYet)?;
     let Some(chunk) = shared.store.get(id) else { return Ok(()) };
 
     let damage = Damage { shared, group, chunk, block };
@@ -281,17 +360,22 @@ pub async fn restore_lost(shared: Arc<Shared>, group: Group, server: Arc<ServerS
         );
     }
 
+    // Their blocks that no peer has are tried again in the background.
+    let mut given_up = BTreeSet::new();
     while !lost.is_empty() {
         let mut left = Vec::new();
         for id in lost {
             let _guard = server.restoring.lock().await;
-            if !restore_chunk(&shared, &group, &server, id).await {
-                left.push(id);
+            match restore_chunk(&shared, &group, &server, id).await {
+                Ok(()) => {}
+                Err(RepairFailure::NoSource) => _ = given_up.insert(id),
+                Err(_) => left.push(id),
             }
         }
 
         // A cut or a rollback may have copied a map with lost parts meanwhile.
         lost = shared.store.lost().await;
+        lost.retain(|id| !given_up.contains(id));
         lost.extend(left);
         lost.sort_unstable();
         lost.dedup();
@@ -320,17 +404,46 @@ async fn restore_chunk(
     group: &Group,
     server: &ServerState,
     id: MapId,
-) -> bool {
-    let pieces = (0..CHUNK_BYTES).step_by(PIECE_BYTES as usize);
-    for range in pieces.filter_map(|at| ChunkRange::new(at, PIECE_BYTES)) {
-        while let Err(error) = shared.store.read(id, range).await {
-            let StoreError::Corrupt { block, .. } = error else { return false };
-            if repair(shared, group, server, id, block).await.is_err() {
-                return false;
-            }
+) -> Result<(), RepairFailure> {
+    let piece_blocks = PIECE_BYTES / CHUNK_BLOCK_BYTES;
+    let mut outcome = Ok(());
+    for first in (0..CHUNK_BLOCKS).step_by(piece_blocks as usize) {
+        match repair_range(shared, group, server, id, first..first + piece_blocks).await {
+            lost @ Err(RepairFailure::NoSource) => outcome = lost,
+            other => other?,
         }
     }
-    true
+    outcome
+}
+
+/// Neighbouring blocks that a peer has sent.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct PeerBlocks {
+    first: u32,
+    bytes: Bytes,
+}
+
+impl PeerBlocks {
+    fn get(&self, block: u32) -> Option<&[u8]> {
+        let number = block.checked_sub(self.first)? as usize;
+        self.bytes.get(number * BLOCK..(number + 1) * BLOCK)
+    }
+
+    /// Returns the run around `block` that `other` does not contradict. It is empty if they differ
+    /// in that block.
+    fn agreed_around(&self, block: u32, other: &Self) -> Self {
+        let agrees = |block: &u32| {
+            let own = self.get(*block);
+            own.is_some() && other.get(*block).is_none_or(|bytes| own == Some(bytes))
+        };
+        let Some(last) = (block..CHUNK_BLOCKS).take_while(agrees).last() else {
+            return Self { first: block, bytes: Bytes::new() };
+        };
+
+        let first = (self.first..block).rev().take_while(agrees).last().unwrap_or(block);
+        let offset = |block: u32| (block - self.first) as usize * BLOCK;
+        Self { first, bytes: self.bytes.slice(offset(first)..offset(last + 1)) }
+    }
 }
 
 /// A damaged block of this replica.
@@ -351,31 +464,46 @@ impl Damage<'_> {
 
         let peers =
             self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let receivers = self.group.awaiting_snapshot();
         let fetch = async |peer| {
             let caller = server.caller(peer).ok_or(RepairFailure::Unreachable)?;
-            self.fetch(&caller, begun, is_unknown).await
+            // It cannot catch up while a transfer waits for this repair.
+            let patience = if receivers.contains(&peer) { Duration::ZERO } else { PEEK_LIMIT };
+            self.fetch(&caller, begun, patience, is_unknown).await
         };
         let mut answers: FuturesUnordered<_> =
             peers.map(|peer| fetch(peer).map(move |answer| (peer, answer))).collect();
         let (mut refused, mut failed) = (Vec::new(), Vec::new());
         while let Some((peer, answer)) = answers.next().await {
-            match answer {
-                Ok((first, bytes)) => {
-                    let blocks = self.store(first, bytes.clone(), is_unknown).await?;
-                    if blocks > 0 {
-                        self.report(blocks, peer);
-                        return Ok(Ok(()));
-                    }
-                    refused.push((peer, bytes));
+            let mut copy = match answer {
+                Ok(copy) => copy,
+                Err(failure) => {
+                    failed.push((peer, failure));
+                    continue;
                 }
-                Err(failure) => failed.push((peer, failure)),
+            };
+
+            // Without a checksum, a peer's lost write would spread, and become the majority.
+            while is_unknown
+                && let Ok(Some((other, answer))) = timeout(SECOND_ANSWER_WAIT, answers.next()).await
+            {
+                match answer {
+                    Ok(second) => copy = copy.agreed_around(block, &second),
+                    Err(failure) => failed.push((other, failure)),
+                }
             }
+
+            let blocks = self.store(copy.first, copy.bytes.clone(), is_unknown).await?;
+            if blocks > 0 {
+                self.report(blocks, peer);
+                return Ok(Ok(()));
+            }
+            refused.push((peer, copy.bytes));
         }
 
         // A peer that lags may yet have bytes that match the checksum, unless it needs a copy of
         // this replica first: that copy waits for this repair.
         let why = failed.iter().map(|(_, why)| *why).max().unwrap_or(RepairFailure::NoSource);
-        let receivers = self.group.awaiting_snapshot();
         failed.retain(|(peer, why)| *why != RepairFailure::NoSource && !receivers.contains(peer));
         let is_early = failed.iter().any(|(_, why)| *why == RepairFailure::NotYet);
         let are_enough = refused.len() > 1 || failed.is_empty();
@@ -390,7 +518,11 @@ impl Damage<'_> {
         }
 
         // A guest may have written or discarded it meanwhile.
-        Ok(if self.chunk.verify(block..block + 1).await?.is_empty() { Ok(()) } else { Err(why) })
+        if self.chunk.verify(block..block + 1).await?.is_empty() {
+            return Ok(Ok(()));
+        }
+        let is_outdated = !refused.is_empty() && self.chunk.is_overlaid(block);
+        Ok(Err(if is_outdated { RepairFailure::NotYet } else { why }))
     }
 
     fn report(&self, blocks: usize, peer: NodeId) {
@@ -404,15 +536,16 @@ impl Damage<'_> {
     }
 
     /// Returns the block as a peer has it after the entry `begun`, with its neighbours if it
-    /// `is_unknown`: the first block, and the bytes.
+    /// `is_unknown`. The peer gets `patience` to apply that entry.
     async fn fetch(
         &self,
         peer: &Caller,
         begun: u64,
+        patience: Duration,
         is_unknown: bool,
-    ) -> Result<(u32, Bytes), RepairFailure> {
+    ) -> Result<PeerBlocks, RepairFailure> {
         let there = || progress_of(self.shared, peer, self.chunk.key());
-        catch_up(begun, there).await?;
+        catch_up(begun, patience, there).await?;
 
         let at = self.block * CHUNK_BLOCK_BYTES;
         // The peer may have damage in another block of the piece. Then only this block is
@@ -424,8 +557,9 @@ impl Damage<'_> {
                 Err(RepairFailure::NoSource) => continue,
                 answer => answer?,
             };
-            catch_up(there().await?.begun, || std::future::ready(Ok(self.progress()))).await?;
-            return Ok((offset / CHUNK_BLOCK_BYTES, bytes));
+            let here = || std::future::ready(Ok(self.progress()));
+            catch_up(there().await?.begun, PEEK_LIMIT, here).await?;
+            return Ok(PeerBlocks { first: offset / CHUNK_BLOCK_BYTES, bytes });
         }
         Err(RepairFailure::NoSource)
     }
@@ -446,6 +580,20 @@ impl Damage<'_> {
     }
 }
 
+/// Waits until a peer has applied an entry. Returns the way to it, or `None` if it lags or does not
+/// answer. Any map will do.
+pub(super) async fn caught_up(
+    shared: &Shared,
+    server: &ServerState,
+    peer: NodeId,
+    key: MapId,
+    index: u64,
+) -> Option<Caller> {
+    let caller = server.caller(peer)?;
+    catch_up(index, PEEK_LIMIT, || progress_of(shared, &caller, key)).await.ok()?;
+    Some(caller)
+}
+
 /// Asks a peer how far it has applied the log. Any chunk will do.
 pub(super) async fn progress_of(
     shared: &Shared,
@@ -459,9 +607,10 @@ pub(super) async fn progress_of(
 /// Waits until a replica has applied an entry.
 async fn catch_up<F: Future<Output = Result<Progress, RepairFailure>>>(
     index: u64,
+    patience: Duration,
     progress: impl Fn() -> F,
 ) -> Result<(), RepairFailure> {
-    let end = Instant::now() + PEEK_LIMIT;
+    let end = Instant::now() + patience;
     while progress().await?.applied < index {
         if Instant::now() >= end {
             return Err(RepairFailure::NotYet);
@@ -500,7 +649,7 @@ async fn restore_sharing(
 }
 
 /// Sends a peek to a peer, and returns the answer.
-async fn ask(
+pub(super) async fn ask(
     shared: &Shared,
     caller: &Caller,
     key: MapId,
@@ -550,4 +699,33 @@ async fn call(
         .ok_or(Fault::Unavailable(Unavailable::Unreachable))?;
     Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
     Ok(frame.payload)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn blocks(first: u32, bytes: &[u8]) -> PeerBlocks {
+        PeerBlocks { first, bytes: bytes.iter().flat_map(|byte| [*byte; BLOCK]).collect() }
+    }
+
+    #[test]
+    fn blocks_in_which_two_peers_differ_are_taken_from_neither() {
+        let one = blocks(8, &[1, 2, 3, 4, 5]);
+        let other = blocks(8, &[9, 2, 3, 9, 5]);
+        assert!(one.agreed_around(10, &other) == blocks(9, &[2, 3]));
+        assert!(one.agreed_around(11, &other).bytes.is_empty());
+        assert!(one.agreed_around(10, &blocks(10, &[3])) == one);
+    }
+
+    #[test]
+    fn golden_bytes_of_a_peek() {
+        let progress = Progress { applied: 3, begun: 4 };
+        let golden = [3, 0, 4, 0, 5, 0, 6].map(u32::to_le_bytes);
+        for (history, words) in [(None, 6), (Some(6), 7)] {
+            let peek = Peek { progress, digest: 5, history };
+            assert_eq!(peek.encode(), golden[..words].as_flattened());
+            assert_eq!(Peek::decode(&peek.encode()), Some(peek));
+        }
+    }
 }

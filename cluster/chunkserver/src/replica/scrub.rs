@@ -6,35 +6,38 @@
 //! arrives.
 //!
 //! Every replica checks its own blocks. The leader also compares each chunk with the other
-//! replicas. What remains wrong is reported until a later check finds it sound. The maps that
-//! snapshots keep are checked like chunks, and a slot that they share is read once. The leader also
-//! checks all fragments of each stripe.
+//! replicas, and has them [`vote`] where they differ. The maps that snapshots keep are checked like
+//! chunks, and a slot that they share is read once. Old checksums get a [`renewal`] on the way. The
+//! leader also checks all fragments of each stripe.
 
 mod checked_slots;
 mod comparison;
 mod findings;
+mod renewal;
+mod vote;
 
 pub(crate) use findings::FindingTotals;
 
 use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
-use crate::replica::repair::HashRequest;
+use crate::replica::repair::{HashRequest, Hashes};
 use crate::shards::stripes::{Checked, StripeError};
-use crate::store::chunk_map::{PARTS, Parts, parts_of};
+use crate::store::chunk_map::{PART_BLOCKS, PARTS, Parts, parts_of};
 use crate::store::part_hash::HashMethod;
 use crate::store::stripe::StripeId;
 use crate::store::{Chunk, MapId};
 use checked_slots::CheckedSlots;
-use comparison::{bytes_differ, checksums_differ};
+use comparison::{Digests, compare_digests, differing_parts};
 use findings::Findings;
 use spline_raft::{NodeId, Role};
 use spline_types::coding::SHARDS;
 use spline_types::damage::Damage;
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
-use spline_types::{CopysetId, VolumeId};
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_PART_BYTES};
+use spline_types::{CopysetId, Level, VolumeId};
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
@@ -54,6 +57,8 @@ const REPLAY_LIMIT: Duration = Duration::from_secs(60);
 const SILENT: Duration = Duration::from_secs(10);
 /// A comparison counts as much as reading so many bytes, because it needs a connection.
 const COMPARE_COST: u64 = 128 << 10;
+/// After so many votes without a result, the rest of a map is left to the next check.
+const FAILED_VOTES_MAX: usize = 3;
 
 /// A check that an operator has asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -101,6 +106,8 @@ pub(crate) struct Scrub {
     wanted: watch::Sender<ScrubRequest>,
     progress: Mutex<Progress>,
     findings: Mutex<Findings>,
+    /// The count of outvoted blocks when the last check began that was asked for.
+    outvoted_before: AtomicU64,
 }
 
 /// One check under way.
@@ -116,6 +123,8 @@ struct Pass {
     seen: CheckedSlots,
     /// The stripe that was checked last. The maps that share it follow one another.
     stripe: Option<StripeId>,
+    /// The bytes of the current replica that keep old checksums.
+    old_bytes: u64,
 }
 
 /// What is read of a map to compare it: what was checked, so that a shared slot counts once.
@@ -124,6 +133,22 @@ struct ComparedParts {
     /// The holes are among them, because another replica may have data there.
     parts: Parts,
     bytes: u64,
+}
+
+/// The hashes of a map here. They are computed for the first peer that needs them.
+struct OwnHashes {
+    method: HashMethod,
+    read: ComparedParts,
+    hashes: Option<Hashes>,
+}
+
+/// How a peer's map differs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Difference {
+    /// In the bytes of these parts.
+    Parts(Parts),
+    /// In its history, or below level 8 in its checksums. No vote settles that.
+    Map,
 }
 
 impl ComparedParts {
@@ -139,6 +164,10 @@ impl ComparedParts {
 }
 
 impl Pass {
+    fn is_silent(&self, peer: NodeId) -> bool {
+        self.silent.get(&peer).is_some_and(|until| *until > Instant::now())
+    }
+
     /// Waits so that reads stay below the rate.
     async fn take(&mut self, bytes: u64) {
         if self.rate > 0 {
@@ -165,6 +194,7 @@ impl Scrub {
             wanted,
             progress,
             findings: Mutex::default(),
+            outvoted_before: AtomicU64::default(),
         })
     }
 
@@ -182,13 +212,29 @@ impl Scrub {
     /// Returns how far the last check has come that was asked for.
     pub(crate) fn progress(&self) -> Progress {
         // In this order, a check that has ended comes with all its findings.
-        let progress = *self.lock();
-        Progress { unsound: self.findings().sum(), ..progress }
+        let mut progress = *self.lock();
+        let all = self.copysets.all();
+        let replicas = || all.iter().map(|(_, copyset)| copyset.shared());
+        let blocks = replicas().map(|shared| shared.store.damage().unrepaired()).sum();
+        progress.unsound = self.findings().sum(blocks);
+
+        // Leaders find these, but it is this disk that has lost them.
+        if progress.wanted.number > 0 {
+            let before = self.outvoted_before.load(Ordering::Relaxed);
+            let outvoted = self.metrics.outvoted.get().saturating_sub(before);
+            progress.damaged += outvoted;
+            progress.repaired += outvoted;
+        }
+
+        let old_bytes: u64 = replicas().map(|shared| renewal::bytes_left(shared)).sum();
+        self.metrics.old_checksum_bytes.set(old_bytes as i64);
+        progress
     }
 
-    /// Returns the blocks in the slots of a replica that no peer could repair.
+    /// Returns the blocks in the slots of a replica that no replica has intact.
     pub(crate) fn damage_in(&self, copyset: CopysetId) -> Damage {
-        self.findings().damage_in(copyset)
+        let copyset = self.copysets.get(copyset);
+        copyset.map(|copyset| copyset.shared().store.damage().lost()).unwrap_or_default()
     }
 
     /// Checks until `stop`.
@@ -217,7 +263,7 @@ impl Scrub {
     }
 
     fn is_done(&self, number: u64) -> bool {
-        let progress = self.progress();
+        let progress = self.lock();
         progress.wanted.number == number && progress.is_done
     }
 
@@ -233,6 +279,7 @@ impl Scrub {
 
         let is_asked = wanted.number > 0;
         if is_asked {
+            self.outvoted_before.store(self.metrics.outvoted.get(), Ordering::Relaxed);
             *self.lock() = Progress { wanted, total, ..Progress::default() };
             tracing::info!(bytes = total, "checking all blocks, as asked");
         }
@@ -252,6 +299,7 @@ impl Scrub {
             patient_until: Instant::now() + REPLAY_LIMIT,
             seen: CheckedSlots::default(),
             stripe: None,
+            old_bytes: 0,
         };
         let mut is_full = wanted.volume.is_none();
 
@@ -275,13 +323,17 @@ impl Scrub {
                 continue;
             }
 
+            pass.old_bytes = 0;
+            let may_count_old = wanted.volume.is_none() && has_seeded_checksums(copyset);
             let keys = copyset.shared().store.list(|key, _| is_wanted(key.chunk.volume)).await;
             for chunk in keys {
                 // A map whose slots were all read needs no disk, and would keep heartbeats waiting.
                 tokio::task::yield_now().await;
                 let Some(chunk) = copyset.shared().store.visit(chunk) else { continue };
-                let found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
+                let mut found = self.check_chunk(*id, copyset, &chunk, &mut pass).await;
                 self.findings().note(*id, chunk.key(), &found);
+                // The leader's sweep reports what stripes have lost, until that is overwritten.
+                self.check_stripe(copyset, &chunk, &mut pass, &mut found).await;
                 is_full &= found.unread == 0;
                 self.metrics.scrubbed.inc_by(found.checked);
                 self.metrics.differing.inc_by(found.differing);
@@ -294,6 +346,10 @@ impl Scrub {
                     progress.differing += found.differing;
                     progress.uncompared += found.uncompared;
                 }
+            }
+
+            if may_count_old && !is_removed() {
+                renewal::record_left(copyset.shared(), pass.old_bytes).await;
             }
         }
 
@@ -329,6 +385,7 @@ impl Scrub {
         let mut found = Progress::default();
         let (runs, parts) = pass.seen.add(chunk.id(), &chunk.map());
         let read = ComparedParts::of(chunk, &runs);
+        let mut old = Parts::default();
 
         for blocks in runs {
             let bytes = chunk.present(&blocks) * u64::from(CHUNK_BLOCK_BYTES);
@@ -336,8 +393,11 @@ impl Scrub {
                 continue;
             }
             pass.take(bytes).await;
-            let bad = match chunk.verify(blocks).await {
-                Ok(bad) => bad,
+            let bad = match chunk.inspect(blocks).await {
+                Ok(inspection) => {
+                    inspection.old.iter().for_each(|part| _ = old.add(part));
+                    inspection.damaged
+                }
                 Err(error) => {
                     tracing::warn!(
                         copyset = %id,
@@ -346,6 +406,7 @@ impl Scrub {
                         "a chunk can not be checked now"
                     );
                     found.unread += bytes;
+                    pass.old_bytes += bytes;
                     tokio::time::sleep(RETRY).await;
                     continue;
                 }
@@ -365,10 +426,26 @@ impl Scrub {
         // The usage counts whole parts.
         let all = parts * u64::from(CHUNK_PART_BYTES);
         found.checked = all.saturating_sub(found.unread);
-        (found.differing, found.uncompared) =
-            self.compare(id, copyset, chunk.key(), read, pass).await;
-        self.check_stripe(copyset, chunk, pass, &mut found).await;
+        self.compare(id, copyset, chunk, read, pass, &mut found).await;
+        if !old.is_empty() && has_seeded_checksums(copyset) {
+            self.renew(copyset, chunk, old, pass).await;
+        }
         found
+    }
+
+    async fn renew(&self, copyset: &Copyset, chunk: &Chunk, mut old: Parts, pass: &mut Pass) {
+        let bytes = |parts: Parts| parts.iter().count() as u64 * u64::from(CHUNK_PART_BYTES);
+        // They are read again here, and by a peer.
+        pass.take(COMPARE_COST + 2 * bytes(old)).await;
+
+        let mut peers = copyset.group().status().voters;
+        peers.retain(|peer| *peer != copyset.group().node() && !pass.is_silent(*peer));
+        let server = self.copysets.server();
+        let renewed = renewal::renew(copyset, server, chunk, peers.into_iter(), &mut old).await;
+        if let Err(error) = renewed {
+            tracing::warn!(chunk = %chunk.key(), %error, "cannot renew checksums now");
+        }
+        pass.old_bytes += bytes(old);
     }
 
     /// A fragment counts as one block, and a shard that does not answer as a replica.
@@ -414,73 +491,102 @@ impl Scrub {
         }
     }
 
-    /// Compares a chunk with the other replicas. Returns how many have other data, and how many
-    /// could not be compared. Only the leader compares, and a former leader that has found a
-    /// difference: nobody else can end its finding.
+    /// Compares a chunk with the other replicas, and settles differences if it can. Only the leader
+    /// compares, and a former leader that has found a difference: nobody else can end its finding.
     async fn compare(
         &self,
         id: CopysetId,
         copyset: &Copyset,
-        chunk: MapId,
+        map: &Chunk,
         read: ComparedParts,
         pass: &mut Pass,
-    ) -> (u64, u64) {
+        found: &mut Progress,
+    ) {
+        let chunk = map.key();
         let status = copyset.group().status();
-        let (mut differing, mut uncompared) = (0, 0);
         if status.role != Role::Leader && !self.findings().differs(id, chunk) {
             let is_led = status.leader.is_some() && copyset.group().is_in_touch();
-            return (0, u64::from(!is_led));
+            found.uncompared += u64::from(!is_led);
+            return;
         }
 
-        let (method, mut ours) = (HashMethod::at(copyset.shared().level()), None);
-        if read.bytes > 0 && status.voters.len() > 1 {
-            pass.take(read.bytes).await;
-            let asked = HashRequest { parts: read.parts, method };
-            let Ok(hashes) = copyset.hashes(chunk, asked).await else { return (0, 1) };
-            ours = Some(hashes);
-        }
-
+        let mut own =
+            OwnHashes { method: HashMethod::at(copyset.shared().level()), read, hashes: None };
+        let mut differing = Vec::new();
+        let mut disputed = Parts::default();
         for peer in status.voters.into_iter().filter(|peer| *peer != copyset.group().node()) {
-            if pass.silent.get(&peer).is_some_and(|until| *until > Instant::now()) {
-                uncompared += 1;
+            if pass.is_silent(peer) {
+                found.uncompared += 1;
                 continue;
             }
-            // The peer does not limit what it reads for this, so it counts here.
-            pass.take(COMPARE_COST + read.bytes).await;
-            let mut differs = timeout(COMPARE_LIMIT, checksums_differ(copyset, chunk, peer)).await;
-            let by = if differs == Ok(true) { "checksums" } else { "bytes" };
-            if let (Ok(false), Some(ours)) = (&differs, &ours) {
-                differs =
-                    timeout(COMPARE_LIMIT, bytes_differ(copyset, chunk, peer, ours, method)).await;
-            }
+            let difference = compare_with(copyset, map, peer, &mut own, pass).await;
             // A transfer may have brought the peer writes that a former leader has not applied yet.
             let is_in_doubt = || {
                 copyset.group().status().role != Role::Leader && !self.findings().differs(id, chunk)
             };
-            match differs {
-                Ok(false) => {}
-                Ok(true) if is_in_doubt() => uncompared += 1,
-                Ok(true) => {
-                    differing += 1;
-                    tracing::error!(
-                        copyset = %id,
-                        %chunk,
-                        %peer,
-                        by,
-                        "a chunk has other data on another replica, although both match their \
-                         checksums: replace no disk before you know which replica is right, which \
-                         may be the one that differs; see Scrub in the manual"
-                    );
+            match difference {
+                Some(Difference::Parts(parts)) if parts.is_empty() => {}
+                Some(_) if is_in_doubt() => found.uncompared += 1,
+                Some(difference) => {
+                    if let Difference::Parts(parts) = difference {
+                        parts.iter().for_each(|part| _ = disputed.add(part));
+                    }
+                    differing.push((peer, difference));
                 }
-                Err(_) => {
-                    uncompared += 1;
+                None => {
+                    found.uncompared += 1;
                     if !copyset.reaches(peer).await {
                         pass.silent.insert(peer, Instant::now() + SILENT);
                     }
                 }
             }
         }
-        (differing, uncompared)
+
+        // A damaged block leaves its part without a hash, and the other blocks may differ.
+        let hashes = own.hashes.iter().flat_map(|hashes| &hashes.parts);
+        hashes.filter(|(_, hash)| hash.is_none()).for_each(|(part, _)| _ = disputed.add(*part));
+        let may_vote = copyset.shared().level() >= Level::MAJORITY_REPAIR
+            && copyset.group().status().role == Role::Leader;
+        if may_vote && self.vote(copyset, chunk, disputed, pass, found).await {
+            differing.retain(|(_, difference)| *difference == Difference::Map);
+        }
+
+        for (peer, difference) in differing {
+            found.differing += 1;
+            tracing::error!(
+                copyset = %id,
+                %chunk,
+                %peer,
+                by = if difference == Difference::Map { "checksums" } else { "bytes" },
+                "a chunk has other data on another replica, although both match their checksums: \
+                 replace no disk before you know which replica is right, which may be the one that \
+                 differs; see Scrub in the manual"
+            );
+        }
+    }
+
+    /// Returns whether all parts are settled.
+    async fn vote(
+        &self,
+        copyset: &Copyset,
+        chunk: MapId,
+        parts: Parts,
+        pass: &mut Pass,
+        found: &mut Progress,
+    ) -> bool {
+        let mut failed = 0;
+        for part in parts.iter() {
+            pass.take(COMPARE_COST).await;
+            // The next maps share its slot here, but perhaps not on the other replicas.
+            pass.seen.doubt(part as u32 * PART_BLOCKS);
+            let outcome = vote::settle(copyset, self.copysets.server(), chunk, part).await;
+            found.damaged += outcome.undecided;
+            failed += usize::from(!outcome.is_settled);
+            if failed >= FAILED_VOTES_MAX {
+                break;
+            }
+        }
+        failed == 0
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
@@ -490,4 +596,41 @@ impl Scrub {
     fn lock(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().expect("no panic under the lock")
     }
+}
+
+fn has_seeded_checksums(copyset: &Copyset) -> bool {
+    copyset.shared().level() >= Level::SEEDED_CHECKSUMS
+}
+
+/// Compares a map with one peer. `None` if that is not possible now.
+async fn compare_with(
+    copyset: &Copyset,
+    map: &Chunk,
+    peer: NodeId,
+    own: &mut OwnHashes,
+    pass: &mut Pass,
+) -> Option<Difference> {
+    let chunk = map.key();
+    pass.take(COMPARE_COST).await;
+    match timeout(COMPARE_LIMIT, compare_digests(copyset, chunk, peer)).await.ok()? {
+        Digests::Different => return Some(Difference::Map),
+        Digests::Equal if own.read.bytes == 0 => return Some(Difference::Parts(Parts::default())),
+        Digests::Equal => {}
+        Digests::Inconclusive => {
+            let whole = ComparedParts::of(map, std::slice::from_ref(&(0..CHUNK_BLOCKS)));
+            if whole.parts != own.read.parts {
+                *own = OwnHashes { read: whole, hashes: None, ..*own };
+            }
+        }
+    }
+
+    let OwnHashes { method, read, .. } = *own;
+    if own.hashes.is_none() {
+        pass.take(read.bytes).await;
+        own.hashes = copyset.hashes(chunk, HashRequest { parts: read.parts, method }).await.ok();
+    }
+    // The peer does not limit what it reads for this, so it counts here.
+    pass.take(read.bytes).await;
+    let parts = differing_parts(copyset, chunk, peer, own.hashes.as_ref()?, method);
+    timeout(COMPARE_LIMIT, parts).await.ok().map(Difference::Parts)
 }

@@ -8,13 +8,14 @@ use super::Service;
 use super::rights::Rights;
 use crate::decline::Decline;
 use crate::replica::copyset::fast_read::{FastAnswer, FastRead};
+use crate::store::checksum::KnownHash;
 use slab::Slab;
 use spline_disk::{AlignedBuffer, EndedRead, FileRange, ReadList};
 use spline_types::lock::Mutex;
 use spline_types::{ChunkCommand, ChunkOp};
 use spline_wire::chunk_messages::{ReadMode, Reply, decode_request_with};
 use spline_wire::tenant_budget::Charge;
-use spline_wire::{Frame, FrameRef, FrameSender, Kind, TrySendError};
+use spline_wire::{Frame, FrameRef, FrameSender, Kind, PayloadSum, TrySendError};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -162,7 +163,11 @@ impl<'a> FastReads<'a> {
 
         if answer.bitmap.is_none() && blocks.as_ref().len() <= COPIED_BYTES_MAX {
             let (meta, payload) = (&*reply.meta(sender.level()), &blocks.as_ref()[range.clone()]);
-            let frame = FrameRef { kind, request, meta, payload, payload_crc: answer.data.crc };
+            let payload_sum = answer.data.hash.map(|hash| match hash {
+                KnownHash::Crc(crc) => PayloadSum::Crc(crc),
+                KnownHash::Xxh3 { seed, low } => PayloadSum::Seeded { seed, sum: low },
+            });
+            let frame = FrameRef { kind, request, meta, payload, payload_sum };
             if sender.try_send_copy(frame) != Err(TrySendError::Full) {
                 self.service.buffers.put(blocks);
                 return None;

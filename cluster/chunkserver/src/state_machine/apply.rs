@@ -5,9 +5,12 @@
 
 use super::{CopysetMachine, SHORT_RETRY, Shared, Work, patiently};
 use crate::state_machine::blobs;
-use crate::state_machine::command::{Command, decode_eras, filled_range, fits, sum_kind};
+use crate::state_machine::command::{
+    Command, Verdict, decode_eras, decode_verdicts, filled_range, fits, sum_kind,
+};
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::fence::eras::LivingSnapshots;
+use crate::store::checksum::DAMAGED;
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, NewStripe, PartsInSlots, Steps};
 use crate::store::stripe::StripeId;
@@ -189,7 +192,43 @@ impl CopysetMachine {
                 self.fence(|fence| fence.coding.set_table(table, position.index));
                 Ok(Ok(()))
             }
+            Command::Outvote { map, since } => {
+                let verdicts = decode_verdicts(&logged.payload).map_err(invalid)?;
+                Box::pin(self.outvote(map, since, &verdicts)).await.map(Ok)
+            }
         }
+    }
+
+    /// Stops serving the blocks in which this replica is wrong, and has them repaired. It changes
+    /// no data of the replicated state, so replicas need not decide alike.
+    async fn outvote(&self, map: MapId, since: u64, verdicts: &[Verdict]) -> io::Result<()> {
+        let shared = &self.shared;
+        let Some(chunk) = shared.store.get(map) else { return Ok(()) };
+
+        for &Verdict { node, block, sum } in verdicts {
+            if Some(node) != shared.node || !shared.is_unchanged(map, block, since) {
+                continue;
+            }
+            if let Some(sum) = sum {
+                let expect = || {
+                    let _still = shared.store.still();
+                    chunk.expect_sum(block, sum)
+                };
+                patiently(shared, Work::Entry, || shared.store.disk().io.retry(expect)).await?;
+
+                let has_majority = sum != DAMAGED;
+                shared.metrics.outvoted.inc_by(has_majority.into());
+                tracing::error!(
+                    copyset = %shared.copyset,
+                    chunk = %map,
+                    block,
+                    has_majority,
+                    "a block differs from that of other replicas, and counts as damaged here"
+                );
+            }
+            chunk.suspect(block);
+        }
+        Ok(())
     }
 
     /// The answer is `Gone` if the stripe was cancelled.

@@ -16,6 +16,8 @@
 //! - Kind 9, fill: volume u64 | chunk index u64 | stripe id u64 | first block u64. The payload has
 //!   whole blocks.
 //! - Kind 10, set shards: a [table](super::fence::coding).
+//! - Kind 11, outvote: volume u64 | chunk index u64 | end of the map u64 | log index u64. The payload
+//!   has for each verdict: node u64 | block u32 | checksum u32, or 0 if that stays.
 //!
 //! [`NewStripe`]: crate::store::chunk_store::NewStripe
 //!
@@ -23,12 +25,13 @@
 //! stored.
 
 use super::fence::coding::{PendingStripe, put_table, take_table};
+use crate::store::MapId;
 use crate::store::checksum::SumKind;
 use crate::store::stripe::StripeId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use spline_raft::{Answer, LogCommand};
+use spline_raft::{Answer, LogCommand, NodeId};
 use spline_types::coding::ShardTable;
-use spline_types::limits::CHUNK_BLOCK_BYTES;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use spline_types::{
     ChunkCommand, ChunkId, ChunkIndex, ChunkOp, ChunkRange, Epoch, Era, Fault, Level, Versions,
     VolumeId,
@@ -36,7 +39,7 @@ use spline_types::{
 
 /// Versions of the encoding.
 const VERSIONS: Versions = Versions::new(&[
-    (SEEDED, Level::SEEDED_CHECKSUMS), // blocks get seeded checksums
+    (SEEDED, Level::SEEDED_CHECKSUMS), // blocks get seeded checksums; outvote
     (3, Level::CODING),                // begin, finish, fill, set shards
     (2, Level::SNAPSHOTS),             // seal, living snapshots, roll back
     (1, Level::FIRST),                 // chunk, fence, delete volume
@@ -54,6 +57,10 @@ const BEGIN: u8 = 7;
 const FINISH: u8 = 8;
 const FILL: u8 = 9;
 const SET_SHARDS: u8 = 10;
+const OUTVOTE: u8 = 11;
+
+/// Bytes of a [`Verdict`].
+const VERDICT_BYTES: usize = 16;
 
 /// A command of a copyset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,6 +116,26 @@ pub enum Command {
     },
     /// Names the copyset's shards. They have the fragments of all stripes.
     SetShards(ShardTable),
+    /// Replicas have different bytes in some blocks. The payload has a [`Verdict`] for each copy
+    /// that must not be served.
+    Outvote {
+        /// The map that has the blocks.
+        map: MapId,
+        /// The replicas were compared after this entry. Later changes void a verdict.
+        since: u64,
+    },
+}
+
+/// What a scrub has decided about one replica's copy of a block.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// The replica.
+    pub node: NodeId,
+    /// The block.
+    pub block: u32,
+    /// The checksum of the majority's bytes, or the mark for damage if there is no majority. `None`
+    /// if the replica knows of its damage, and is only to repair it.
+    pub sum: Option<u32>,
 }
 
 impl Command {
@@ -122,6 +149,7 @@ impl Command {
             Self::Begin(_) | Self::Finish(_) | Self::Fill { .. } | Self::SetShards(_) => {
                 Level::CODING
             }
+            Self::Outvote { .. } => Level::MAJORITY_REPAIR,
         }
     }
 
@@ -159,6 +187,9 @@ impl Command {
             Self::SetShards(table) => {
                 put(SET_SHARDS, &[]);
                 put_table(&mut meta, *table);
+            }
+            Self::Outvote { map: MapId { chunk, until }, since } => {
+                put(OUTVOTE, &[chunk.volume.get(), chunk.index.get().into(), until.get(), *since]);
             }
         }
         LogCommand::new(meta.freeze(), payload)
@@ -214,6 +245,10 @@ impl Command {
                 first: body.get_u64_le() as u32,
             }),
             (SET_SHARDS, _) => take_table(&mut body).map(Self::SetShards).map_err(short),
+            (OUTVOTE, 32) => Ok(Self::Outvote {
+                map: MapId { chunk: chunk(&mut body), until: Era::new(body.get_u64_le()) },
+                since: body.get_u64_le(),
+            }),
             (kind, bytes) => Err(format!("unknown command kind={kind} bytes={bytes}")),
         }
     }
@@ -271,6 +306,38 @@ pub fn decode_eras(payload: &[u8]) -> Result<Vec<Era>, String> {
         return Err(format!("not a list of eras: bytes={}", payload.len()));
     };
     Ok(eras.iter().map(|era| Era::new(u64::from_le_bytes(*era))).collect())
+}
+
+/// Encodes the payload of [`Command::Outvote`].
+pub fn encode_verdicts(verdicts: &[Verdict]) -> Bytes {
+    let mut out = Vec::with_capacity(verdicts.len() * VERDICT_BYTES);
+    for Verdict { node, block, sum } in verdicts {
+        out.put_u64_le(node.0);
+        out.put_u32_le(*block);
+        out.put_u32_le(sum.unwrap_or(0));
+    }
+    out.into()
+}
+
+/// Decodes the payload of [`Command::Outvote`].
+///
+/// # Errors
+/// If its length is wrong, or if no chunk has one of its blocks.
+pub fn decode_verdicts(payload: &[u8]) -> Result<Vec<Verdict>, String> {
+    let (verdicts, []) = payload.as_chunks::<VERDICT_BYTES>() else {
+        return Err(format!("not a list of verdicts: bytes={}", payload.len()));
+    };
+    let decode = |bytes: &[u8; VERDICT_BYTES]| {
+        let mut body = &bytes[..];
+        let node = NodeId(body.get_u64_le());
+        let block = body.get_u32_le();
+        let sum = Some(body.get_u32_le()).filter(|sum| *sum != 0);
+        if block >= CHUNK_BLOCKS {
+            return Err(format!("a verdict names no block of a chunk: block={block}"));
+        }
+        Ok(Verdict { node, block, sum })
+    };
+    verdicts.iter().map(decode).collect()
 }
 
 /// Encodes the answer for the proposer.
@@ -380,6 +447,21 @@ mod tests {
             assert_eq!(command.encode(Bytes::new(), Level::SALVAGE).meta, golden);
             assert_eq!(Command::decode(&golden), Ok(command));
         }
+    }
+
+    #[test]
+    fn golden_bytes_of_version_4() {
+        let chunk = ChunkId { volume: VolumeId::new(7), index: ChunkIndex::new(2) };
+        let command = Command::Outvote { map: MapId { chunk, until: Era::new(3) }, since: 9 };
+        let golden = [&[4, 11], [7, 2, 3, 9].map(u64::to_le_bytes).as_flattened()].concat();
+        assert_eq!(command.encode(Bytes::new(), Level::CODING).meta, golden);
+        assert_eq!(Command::decode(&golden), Ok(command));
+
+        let verdicts = [Some(8), None].map(|sum| Verdict { node: NodeId(5), block: 6, sum });
+        let golden = [5, 0, 6, 8, 5, 0, 6, 0].map(u32::to_le_bytes);
+        assert_eq!(encode_verdicts(&verdicts), golden.as_flattened());
+        assert_eq!(decode_verdicts(golden.as_flattened()), Ok(verdicts.into()));
+        assert!(decode_verdicts(&[0; 15]).is_err() && decode_verdicts(&[0xFF; 16]).is_err());
     }
 
     #[test]

@@ -539,6 +539,61 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
     }
 }
 
+/// The receiver has missed one write, of 4 KiB at `missed`. Returns whether it has the sender's first
+/// block after a transfer in which that is damaged.
+async fn is_rescued(level: Level, missed: u32, is_sum_lost: bool) -> bool {
+    use std::os::unix::fs::FileExt;
+    let id = chunk(1, 0);
+    // All versions have one CRC.
+    let version = |byte| {
+        let data = [byte; 4092];
+        Bytes::from([&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat())
+    };
+    let entry = |index: u64, offset| {
+        let command = Command::Chunk(write_at(id, offset, 4096));
+        [(at(index), command.encode(version(index as u8), level))]
+    };
+    let [mut from, mut to] = [Replica::new(), Replica::new()];
+    for replica in [&mut from, &mut to] {
+        replica.machine.apply(&entry(1, 0)).await.expect("applies");
+    }
+    from.machine.apply(&entry(2, missed)).await.expect("applies");
+    from.checkpoint(2).await;
+
+    let right = from.read(id, 4096);
+    if is_sum_lost {
+        let sent = from.shared.store.get(id).expect("exists");
+        sent.expect_sum(0, crate::store::checksum::DAMAGED).expect("marks");
+    } else {
+        let (slab, at) = location_of(&from, id);
+        let file = std::fs::File::options().write(true).open(slab).expect("opens");
+        file.write_all_at(b"rot", at).expect("writes");
+    }
+    copy(&from, &mut to, usize::MAX).await;
+    to.machine.installed(from.machine.checkpoint()).await.expect("is installed");
+
+    let read = to.try_read(id, 0, 4096);
+    assert!(read.iter().all(|read| *read == right), "it serves an older version");
+    assert_eq!(to.shared.store.damage().all().contains_key(&(id, 0)), read.is_err());
+    read.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_keeps_a_sound_block_of_the_receiver_but_no_older_version() {
+    const OTHER_PIECE: u32 = 1 << 20;
+    for (level, missed, is_sum_lost, expected) in [
+        (Level::SEEDED_CHECKSUMS, 8192, false, true),
+        (Level::SEEDED_CHECKSUMS, 8192, true, true),
+        (Level::SEEDED_CHECKSUMS, 0, false, false),
+        (Level::SEEDED_CHECKSUMS, 0, true, false),
+        (Level::SPACE, OTHER_PIECE, true, true),
+        (Level::SPACE, 0, false, false),
+    ] {
+        let found = is_rescued(level, missed, is_sum_lost).await;
+        assert_eq!(found, expected, "level={level} missed={missed} is_sum_lost={is_sum_lost}");
+    }
+}
+
 /// The runtime has a single thread. A write that blocked it would stop everything else.
 #[tokio::test]
 async fn a_write_that_is_held_up_holds_up_nobody_else() {

@@ -11,7 +11,8 @@
 //! slot is sent once, [`manifest`] has the formats.
 //!
 //! [`comparison`] finds what a replica lacks, and [`queue`] decides whether its disk has room for
-//! that. [`supervision`] takes space back from both sides. Invariants: `catches_up`.
+//! that. [`supervision`] takes space back from both sides. [`rescue`] keeps sound blocks that arrive
+//! damaged. Invariants: `catches_up`.
 
 mod admission;
 mod comparison;
@@ -19,6 +20,7 @@ mod manifest;
 mod pins;
 mod queue;
 pub mod receiver;
+mod rescue;
 mod sender;
 mod shared_slots;
 mod supervision;
@@ -36,6 +38,7 @@ use crate::state_machine::fence::FenceTable;
 use crate::state_machine::last_change::{Freshness, PieceIndexes};
 use crate::store::chunk::{Import, ImportWrites, PIECE_BLOCKS, PIECES};
 use crate::store::chunk_map::part_of;
+use crate::store::known_damage::BlockState;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::{MapId, Maps, StoreError};
 use admission::{Ticket, no_room};
@@ -44,6 +47,7 @@ use comparison::{compare, count_slots};
 use futures_util::future::BoxFuture;
 use manifest::{Entry, Manifest, decode_item};
 use queue::{Need, Request};
+use rescue::ItemBlocks;
 use shared_slots::Recipe;
 use spline_raft::{Checkpoint, LogPosition, SnapshotSink};
 use spline_types::{ChunkId, Level};
@@ -105,6 +109,9 @@ impl StagedTransfer {
             Ok(())
         })
         .await?;
+        for (chunk, block) in incoming.take_damaged() {
+            shared.store.damage().note(chunk, block, BlockState::Suspected);
+        }
         shared.account.clear();
         Ok(())
     }
@@ -296,16 +303,21 @@ impl PartialTransfer {
     ) -> io::Result<Option<Arrival>> {
         let piece = item % PIECES;
         let entry = self.manifest.chunks.get((item / PIECES) as usize);
-        let id = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?.id;
+        let entry = entry.ok_or_else(|| invalid(format!("no such snapshot item: item={item}")))?;
+        let id = entry.id;
         // An item that arrives twice is harmless.
         let is_missing = self.partial.get(&id).is_some_and(|missing| (missing >> piece) & 1 == 1);
         let transfer = self.ticket.as_ref().map(|ticket| ticket.transfer);
         let Some(transfer) = transfer.filter(|_| is_missing) else { return Ok(None) };
         let (sums, data) = decode_item(bytes, piece)
             .map_err(|why| invalid(format!("snapshot item: {why} item={item}")))?;
+        let mut blocks = ItemBlocks { sums, data: bytes.slice_ref(data) };
+        let damaged = blocks.rescue(shared, entry).await?;
+        let ItemBlocks { sums, data } = blocks;
 
         let mut incoming = shared.incoming().await;
         incoming.ensure_current(transfer)?;
+        incoming.note_damaged(id.chunk, damaged);
         let parts = sums.chunk_by(|(one, _), (next, _)| part_of(*one) == part_of(*next)).count();
         let (account, fill) = (&shared.account, shared.fill());
         let has_room = account.queue().take(account.number, parts as u64 * SLOT_BYTES, fill);
@@ -315,7 +327,7 @@ impl PartialTransfer {
         }
 
         let Some(chunk) = incoming.get(id) else { return Ok(None) };
-        let import = chunk.begin_import(&sums, bytes.slice_ref(data));
+        let import = chunk.begin_import(&sums, data);
         Ok(Some(Arrival { transfer, id, piece, import }))
     }
 

@@ -52,6 +52,20 @@ impl SumKind {
     }
 }
 
+/// A function of a block's bytes that its checksum tells, so that nobody need compute it again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KnownHash {
+    /// Their crc32c.
+    Crc(u32),
+    /// The low 32 bits of their XXH3.
+    Xxh3 {
+        /// Its seed.
+        seed: u64,
+        /// Those bits.
+        low: u32,
+    },
+}
+
 /// The address to which the checksum of a block is bound.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockId {
@@ -105,14 +119,15 @@ impl BlockId {
         Some(weakest)
     }
 
-    /// The crc32c of the bytes that match a checksum of the kind [`SumKind::Crc`]; `None` if the
-    /// checksum does not tell.
-    pub fn crc_of(self, sum: u32) -> Option<u32> {
-        is_unshifted(sum).then(|| sum ^ crc32c(&self.encode()))
+    /// What is known of bytes that match a checksum; `None` if that stands for two values.
+    pub fn known_hash(self, kind: SumKind, sum: u32) -> Option<KnownHash> {
+        (sum > DAMAGED + RESERVED_SHIFT).then(|| match kind {
+            SumKind::Crc => KnownHash::Crc(sum ^ crc32c(&self.encode())),
+            SumKind::Seeded => KnownHash::Xxh3 { seed: self.seed(), low: sum },
+        })
     }
 
-    /// The seed of a checksum of the kind [`SumKind::Seeded`].
-    pub fn seed(self) -> u64 {
+    fn seed(self) -> u64 {
         xxh3(0, &self.encode())
     }
 
@@ -136,11 +151,6 @@ impl BlockId {
 
 fn unreserved(sum: u32) -> u32 {
     if sum <= DAMAGED { sum + RESERVED_SHIFT } else { sum }
-}
-
-/// Whether a checksum stands for only one value of its function.
-pub fn is_unshifted(sum: u32) -> bool {
-    sum > DAMAGED + RESERVED_SHIFT
 }
 
 /// CRC-64/NVME of which blocks are there, and of their checksums. It does not depend on where they
@@ -245,8 +255,8 @@ mod tests {
         let id = BlockId::of_chunk(ID, 7);
         for unshifted in 0..8 {
             let crc = unshifted ^ crc32c(&id.encode());
-            let told = id.crc_of(id.sum_of_crc(crc));
-            assert_eq!(told, (unshifted > 3).then_some(crc), "{unshifted}");
+            let told = id.known_hash(SumKind::Crc, id.sum_of_crc(crc));
+            assert_eq!(told, (unshifted > 3).then_some(KnownHash::Crc(crc)), "{unshifted}");
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Called by [`super::chunk_store`]. [`writes`] changes content, [`reads`] reads it,
 //! [`slot_sharing`] shares slots, [`import`] takes another replica's blocks, [`coding`] gives
-//! blocks to a stripe. Must not know: which copyset it belongs to, what a log is.
+//! blocks to a stripe, [`scrubbing`] changes checksums alone. Must not know: which copyset it
+//! belongs to, what a log is.
 //!
 //! Blocks, checksums and the map change in memory. A checkpoint waits until the slabs have blocks
 //! and checksums, syncs them, and has the map as it was when the checkpoint began. After a crash
@@ -27,6 +28,7 @@
 mod coding;
 mod import;
 mod reads;
+mod scrubbing;
 mod slot_sharing;
 mod targets;
 mod writes;
@@ -34,6 +36,7 @@ mod writes;
 use super::changed_maps::ChangedMaps;
 use super::checksum::{self, BlockId, DAMAGED, SumKind};
 use super::chunk_map::{Location, Map, PART_BLOCKS, Run, Slot, Start, part_of, parts_of, within};
+use super::known_damage::{BlockState, KnownDamage};
 use super::map_history::{History, MapId};
 use super::part_layout::Layout;
 use super::slot_io::{Address, Miss, Page, StoredBlock};
@@ -47,7 +50,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use import::{Import, ImportWrites};
-pub use reads::{Blocks, PartHash, RunRead, Verified};
+pub use reads::{Blocks, Inspection, PartHash, RunRead, Verified};
 pub use writes::DamagedBlock;
 pub(super) use writes::partial_blocks;
 
@@ -81,6 +84,7 @@ pub struct Changes {
     pub checkpoints: AtomicU64,
     /// The pages of checksums whose slots were written.
     pub pages: Mutex<BTreeSet<Page>>,
+    pub(super) damage: KnownDamage,
     pub(super) unmerged: UnmergedChunks,
     pub(super) maps: ChangedMaps,
 }
@@ -99,6 +103,15 @@ pub struct Summary {
     pub pieces: [u32; PIECES as usize],
 }
 
+/// How far a damaged block has been overwritten.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Rewrite {
+    /// One bit for each sector that was written whole.
+    sectors: u8,
+    /// The seeded checksum of all its bytes, because the stored one is only a mark.
+    sum: u32,
+}
+
 struct State {
     map: Arc<Map>,
     /// `None` after a change.
@@ -110,6 +123,8 @@ struct State {
     overlaid: BTreeSet<u32>,
     /// Blocks that match no checksum while the log is applied again.
     doubtful: BTreeSet<u32>,
+    /// Damaged blocks that are being overwritten in parts.
+    rewrites: BTreeMap<u32, Rewrite>,
     /// Whether the next checkpoint knows that it must capture the map.
     is_noted: bool,
 }
@@ -143,6 +158,7 @@ impl Chunk {
             watched: None,
             overlaid: BTreeSet::new(),
             doubtful: BTreeSet::new(),
+            rewrites: BTreeMap::new(),
             is_noted: false,
         };
         Self {
@@ -424,6 +440,17 @@ impl Chunk {
         let mut state = self.exclusive();
         state.watched = Some(block);
         state.overlaid.clear();
+    }
+
+    /// Whether a peer's bytes of a block are out of date, because it was written since
+    /// [`Chunk::watch`].
+    pub fn is_overlaid(&self, block: u32) -> bool {
+        self.shared().overlaid.contains(&block)
+    }
+
+    /// Has a block looked at in the background, and repaired if it is damaged.
+    pub fn suspect(&self, block: u32) {
+        self.changes.damage.note(self.id, block, BlockState::Suspected);
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, State> {

@@ -34,6 +34,7 @@ pub(crate) use totals::StoredBytes;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, PartHash, WriteMode};
 use super::chunk_map::{Map, Parts, Slot};
+use super::known_damage::KnownDamage;
 use super::map_history::MapId;
 use super::part_hash::HashMethod;
 use super::slot_io::Page;
@@ -459,6 +460,11 @@ impl ChunkStore {
             }
         }
         self.chunk(id, Arc::default()).hashes(parts, method).await
+    }
+
+    /// The damaged blocks that are known and not repaired yet.
+    pub fn damage(&self) -> &KnownDamage {
+        &self.changes.damage
     }
 
     /// The disk that has the chunks.

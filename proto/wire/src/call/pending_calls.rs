@@ -121,7 +121,7 @@ impl Link {
     /// Sends a request without a payload, if that needs no waiting. Returns its number.
     pub(super) fn post(&self, kind: Kind, meta: &[u8], replier: Replier) -> Option<u64> {
         let request = self.register(Waiter::List(replier), 0).ok()?;
-        let frame = FrameRef { kind, request, meta, payload: &[], payload_crc: None };
+        let frame = FrameRef { kind, request, meta, payload: &[], payload_sum: None };
         let sent = self.sender.try_send_copy(frame).inspect_err(|_| self.forget(request));
         sent.ok().map(|()| request)
     }

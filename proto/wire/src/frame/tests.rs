@@ -117,3 +117,29 @@ proptest! {
         let _ = Head::verify(&header, &meta);
     }
 }
+
+/// The checksum is from the reference implementation of xxHash.
+#[test]
+fn golden_bytes_of_a_reply_with_a_stored_checksum() {
+    let payload = Bytes::from_static(&[5; 4096]);
+    let payload_sum = Some(PayloadSum::Seeded { seed: 7, sum: 0x9f2c_cd8b });
+    let frame =
+        FrameRef { kind: Kind::ChunkReply, request: 3, meta: b"m", payload: &payload, payload_sum };
+
+    let (header, meta) = frame.header(9, Level::SEEDED_CHECKSUMS).expect("fits");
+    let meta = Bytes::copy_from_slice(&meta.expect("has the seed"));
+    assert_eq!(header[6..8], [13, 0]);
+    assert_eq!(meta[..], *b"m\x07\0\0\0\0\0\0\0");
+    Head::verify(&header, &meta).expect("is intact");
+
+    let head = Head::parse(&header, 9).expect("parses");
+    let received = head.finish(meta.clone(), payload.clone()).expect("is intact");
+    assert_eq!(received.kind, Kind::ChunkReply);
+    assert_eq!(received.meta[..], *b"m");
+    assert!(head.finish(meta, vec![6; 4096].into()).is_err());
+    assert!(head.finish(Bytes::new(), payload.clone()).is_err());
+
+    let (header, meta) = frame.header(8, Level::SPACE).expect("fits");
+    assert!(meta.is_none(), "an older peer gets a CRC");
+    assert!(Head::parse(&header, 8).expect("parses").finish(Bytes::new(), payload).is_ok());
+}

@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use spline_fault::disk::{damage, find};
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_fault::{block, retry};
-use spline_harness::{Cluster, metrics, ports, wait_until};
+use spline_harness::{Cluster, Shape, metrics, ports, wait_until};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -124,9 +124,11 @@ fn damage_that_can_not_be_repaired_is_a_warning_until_a_check_is_clean() -> anyh
     warns_of(&cluster, metrics, &[])
 }
 
+/// At level 7 no vote repairs the lost writes, so they stay a warning.
 #[test]
 fn damage_and_lost_writes_are_found() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start()?;
+    let shape = Shape { mds_config: "initial_level = 7\n", ..Shape::default() };
+    let mut cluster = Cluster::start_as(&shape)?;
     let metrics = serve_metrics(&mut cluster)?;
     for volume in ["disk", "other"] {
         cluster.create_volume(volume, "1G")?;

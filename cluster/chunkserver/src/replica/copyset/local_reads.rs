@@ -40,6 +40,7 @@ impl Succession {
             | Command::Begin(_)
             | Command::Finish(_)
             | Command::Fill { .. }
+            | Command::Outvote { .. }
             | Command::SetShards(_) => return None,
         };
         Some(Self { volume, epoch })

@@ -1,9 +1,9 @@
 //! Repairs the damaged blocks that a replica transfer is about to send.
 //!
-//! They would replace the receiver's, which may be sound. After two such transfers, the damage of
-//! one disk would be on all three.
+//! A new replica would get the damage. After two such transfers, the damage of one disk would be on
+//! all three. A receiver that has the blocks keeps them, and the sender repairs from it later.
 
-use super::{LOOK_EVERY, RepairFailure, is_replayed, repair};
+use super::{LOOK_EVERY, RepairFailure, is_replayed, repair_range};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
 use crate::state_machine::transfer::{DamagedPiece, RepairOutcome};
@@ -15,9 +15,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// How long transfers wait for a peer that may have the blocks: enough for a reboot. If the
-/// receiver is a voter, there is no quorum without that peer, so it does not fall behind meanwhile.
-const PEER_WAIT: Duration = Duration::from_secs(300);
+/// How long transfers to new replicas wait for a peer that may have the blocks: enough for a restart.
+const PEER_WAIT: Duration = Duration::from_secs(30);
 /// A transfer that waits asks again within this time. Later damage gets a wait of its own.
 const ASK_AGAIN_LIMIT: Duration = Duration::from_secs(120);
 /// How long a transfer waits for a replay that stands still. Its receiver may be needed for the
@@ -37,8 +36,11 @@ pub async fn repair_outgoing(shared: Arc<Shared>, group: Group, server: Arc<Serv
         };
         let DamagedPiece { chunk, blocks, outcome } = piece;
         let mut may_wait = || {
-            // Of two voters, the other one is the receiver, or needed to add it.
-            group.status().voters.len() > 2
+            // Of two voters, the other one is the receiver, or needed to add it. Guests may need a
+            // receiver that votes.
+            let voters = group.status().voters;
+            voters.len() > 2
+                && !group.awaiting_snapshot().iter().any(|receiver| voters.contains(receiver))
                 && waits_since.get_or_insert_with(|| announce_wait(&shared)).elapsed() < PEER_WAIT
         };
 
@@ -83,22 +85,11 @@ async fn repair_piece(
         return Err(RepairFailure::NoSource);
     }
 
-    let mut outcome = Ok(());
+    let mut failure = None;
     for key in shared.store.keys_of(chunk) {
-        let Some(map) = shared.store.get(key) else { continue };
-        let verify = async |blocks| map.verify(blocks).await.or(Err(RepairFailure::NoSource));
-        for block in verify(blocks.clone()).await? {
-            // One repair may restore the neighbours too.
-            if verify(block..block + 1).await?.is_empty() {
-                continue;
-            }
-            match repair(shared, group, server, key, block).await {
-                lost @ Err(RepairFailure::NoSource) => outcome = lost,
-                other => other?,
-            }
-        }
+        failure = failure.max(repair_range(shared, group, server, key, blocks.clone()).await.err());
     }
-    outcome
+    failure.map_or(Ok(()), Err)
 }
 
 /// Waits as long as the replay of the log makes progress. Returns whether it has ended.

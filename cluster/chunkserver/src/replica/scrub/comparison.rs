@@ -8,7 +8,7 @@
 //! the peer had not passed after that (`replicas_identical`).
 //!
 //! Checksums are compared first, which needs no data. Equal ones do not prove equal data, so the
-//! bytes follow.
+//! bytes follow. From level 8 on, different ones prove nothing either: they may be of two kinds.
 
 use crate::replica::copyset::Copyset;
 use crate::replica::repair::{HashRequest, Hashes, Progress};
@@ -25,20 +25,36 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// Pause after a peer has failed to read its parts.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Whether a peer has other checksums at the same log position. Waits until both can tell.
-pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: NodeId) -> bool {
+/// The result of a comparison that reads no data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Digests {
+    Equal,
+    /// Any part may have other bytes.
+    Inconclusive,
+    /// The maps differ at the same log position.
+    Different,
+}
+
+/// Compares the digests of a map with a peer's. Waits until both can tell.
+pub(super) async fn compare_digests(copyset: &Copyset, chunk: MapId, peer: NodeId) -> Digests {
     loop {
         let before = until_known(|| copyset.digest(chunk)).await;
         let theirs = loop {
             let theirs = until_known(|| copyset.peek(peer, chunk)).await;
             if theirs.digest == before.digest {
-                return false;
+                return Digests::Equal;
             }
             if theirs.progress.applied >= before.progress.begun {
                 break theirs;
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         };
+        // One of the two may not have heard of the level yet.
+        let has_other_history = before.history.zip(theirs.history).is_some_and(|(a, b)| a != b);
+        if before.history.or(theirs.history).is_some() && !has_other_history {
+            return Digests::Inconclusive;
+        }
+
         let after = loop {
             let after = until_known(|| copyset.digest(chunk)).await;
             if after.progress.applied >= theirs.progress.begun {
@@ -52,20 +68,21 @@ pub(super) async fn checksums_differ(copyset: &Copyset, chunk: MapId, peer: Node
         let is_unchanged =
             chunk.is_kept() || changed.iter().all(|index| *index <= before.progress.applied);
         if is_unchanged && after.digest == before.digest {
-            return !chunk.is_kept() || copyset.shared().keeps(chunk);
+            let is_dead = chunk.is_kept() && !copyset.shared().keeps(chunk);
+            return if is_dead { Digests::Equal } else { Digests::Different };
         }
     }
 }
 
-/// Whether a peer has other bytes in one of the parts that are hashed in `ours`, by `method`.
-/// Waits until both can tell. Only parts that seem to differ are read again.
-pub(super) async fn bytes_differ(
+/// Compares the parts that are hashed in `ours`, by `method`. Returns those that seem to differ, as
+/// soon as one certainly does. Waits until both can tell, and reads only such parts again.
+pub(super) async fn differing_parts(
     copyset: &Copyset,
     chunk: MapId,
     peer: NodeId,
     ours: &Hashes,
     method: HashMethod,
-) -> bool {
+) -> Parts {
     let mut ours = ours.clone();
     loop {
         // So that the peer does not read in vain.
@@ -79,7 +96,7 @@ pub(super) async fn bytes_differ(
         let theirs = match copyset.hashes_of(peer, chunk, HashRequest { parts, method }).await {
             Ok(theirs) => theirs,
             // An older build can only be compared by its checksums.
-            Err(Fault::Invalid(_)) => return false,
+            Err(Fault::Invalid(_)) => return Parts::default(),
             Err(_) => {
                 tokio::time::sleep(ASK_AGAIN).await;
                 continue;
@@ -87,7 +104,7 @@ pub(super) async fn bytes_differ(
         };
         let differing = ours.differing(&theirs);
         if differing.is_empty() {
-            return false;
+            return differing;
         }
 
         while Progress::of(copyset.shared(), &copyset.group().status()).applied
@@ -104,7 +121,7 @@ pub(super) async fn bytes_differ(
         let is_comparable = theirs.progress.applied >= before.begun
             && copyset.shared().last_coded() <= before.applied;
         if is_comparable && differing.iter().any(is_unchanged) {
-            return copyset.shared().keeps(chunk);
+            return if copyset.shared().keeps(chunk) { differing } else { Parts::default() };
         }
 
         tokio::time::sleep(LOOK_AGAIN).await;

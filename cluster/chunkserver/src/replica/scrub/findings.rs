@@ -1,15 +1,13 @@
-//! What checks have found and could not put right. A finding stands until its chunk is found sound,
-//! or is gone.
+//! The differences between replicas that checks have found and could not settle. A finding stands
+//! until its chunk is found equal, or is gone. Each replica keeps its damaged blocks itself.
 //!
-//! Called by [`super::Scrub`]. Pure. At most two entries for each chunk of the server (`bounded`).
+//! Called by [`super::Scrub`]. Pure. At most one entry for each map of the server (`bounded`).
 //! Must not know: how a chunk is checked.
 
 use super::Progress;
 use crate::store::MapId;
 use spline_types::CopysetId;
-use spline_types::damage::{Damage, Unreadable};
-use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BYTES};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The sum of the findings of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -26,20 +24,14 @@ pub(crate) struct FindingTotals {
 /// The findings of a server, by chunk.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    damaged: BTreeMap<(CopysetId, MapId), u64>,
     differing: BTreeSet<(CopysetId, MapId)>,
     is_complete: bool,
 }
 
 impl Findings {
-    /// Notes the result of a chunk's check. What could not be read or compared ends no finding.
+    /// Notes the result of a chunk's check. What could not be compared ends no finding.
     pub(super) fn note(&mut self, copyset: CopysetId, chunk: MapId, found: &Progress) {
         let key = (copyset, chunk);
-        if found.damaged > found.repaired {
-            self.damaged.insert(key, found.damaged - found.repaired);
-        } else if found.unread == 0 {
-            self.damaged.remove(&key);
-        }
         if found.differing > 0 {
             self.differing.insert(key);
         } else if found.uncompared == 0 {
@@ -55,26 +47,13 @@ impl Findings {
     /// Notes the end of a check, and forgets chunks that are gone. `is_full`: it has left nothing
     /// out.
     pub(super) fn end_check(&mut self, is_full: bool, exists: impl Fn(CopysetId, MapId) -> bool) {
-        self.damaged.retain(|(copyset, chunk), _| exists(*copyset, *chunk));
         self.differing.retain(|(copyset, chunk)| exists(*copyset, *chunk));
         self.is_complete |= is_full;
     }
 
-    /// The damaged blocks of one replica, each at the offset of its chunk.
-    pub(super) fn damage_in(&self, copyset: CopysetId) -> Damage {
-        let own = self.damaged.iter().filter(|((id, _), _)| *id == copyset);
-        let unreadable = own.map(|((_, map), blocks)| Unreadable {
-            volume: map.chunk.volume,
-            offset: u64::from(map.chunk.index.get()) * u64::from(CHUNK_BYTES),
-            bytes: blocks * u64::from(CHUNK_BLOCK_BYTES),
-            only_in_snapshots: false,
-        });
-        unreadable.collect()
-    }
-
-    pub(super) fn sum(&self) -> FindingTotals {
-        let (blocks, chunks) = (self.damaged.values().sum(), self.differing.len() as u64);
-        FindingTotals { blocks, chunks, is_complete: self.is_complete }
+    /// Adds the findings to the server's number of damaged `blocks`.
+    pub(super) fn sum(&self, blocks: u64) -> FindingTotals {
+        FindingTotals { blocks, chunks: self.differing.len() as u64, is_complete: self.is_complete }
     }
 }
 
@@ -91,17 +70,13 @@ mod tests {
             MapId::from(ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(index) })
         };
         for index in [0, 1, 1] {
-            findings.note(
-                copyset,
-                chunk(index),
-                &Progress { damaged: 3, repaired: 1, differing: 2, ..clean },
-            );
+            findings.note(copyset, chunk(index), &Progress { differing: 2, ..clean });
         }
         findings.note(copyset, chunk(0), &Progress { unread: 4096, uncompared: 1, ..clean });
         findings.end_check(false, |_, _| true);
-        assert_eq!(findings.sum(), FindingTotals { blocks: 4, chunks: 2, is_complete: false });
+        assert_eq!(findings.sum(4), FindingTotals { blocks: 4, chunks: 2, is_complete: false });
         findings.note(copyset, chunk(0), &clean);
         findings.end_check(true, |_, id| id == chunk(0));
-        assert_eq!(findings.sum(), FindingTotals { blocks: 0, chunks: 0, is_complete: true });
+        assert_eq!(findings.sum(0), FindingTotals { blocks: 0, chunks: 0, is_complete: true });
     }
 }

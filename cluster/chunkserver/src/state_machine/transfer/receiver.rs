@@ -19,6 +19,7 @@ use crate::blocking::blocking;
 use crate::state_machine::checkpoint::{checked, put_maps, put_position, take_maps, take_position};
 use crate::store::checksum::crc32c;
 use crate::store::chunk_store::{Steps, drop_many};
+use crate::store::known_damage::KNOWN_BLOCKS_MAX;
 use crate::store::slot_io::Page;
 use crate::store::{Chunk, ChunkStore, MapId, Maps};
 use bytes::{Buf, BufMut};
@@ -93,6 +94,8 @@ pub struct IncomingChunks {
     chunks: BTreeMap<MapId, Arc<Chunk>>,
     /// The blocks that they carry for other maps.
     loans: BTreeMap<MapId, Vec<Loan>>,
+    /// The blocks that have arrived damaged.
+    damaged: BTreeSet<(ChunkId, u32)>,
     /// Chunks that have arrived since the file was written.
     unsaved: usize,
     has_file: bool,
@@ -209,6 +212,18 @@ impl IncomingChunks {
     /// The blocks that a chunk carries for other maps, once they have arrived.
     pub(super) fn loans(&self, id: MapId) -> &[Loan] {
         self.loans.get(&id).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Notes blocks that have arrived damaged.
+    pub(super) fn note_damaged(&mut self, chunk: ChunkId, blocks: Vec<u32>) {
+        if self.damaged.len() < KNOWN_BLOCKS_MAX {
+            self.damaged.extend(blocks.into_iter().map(|block| (chunk, block)));
+        }
+    }
+
+    /// Takes the blocks that have arrived damaged.
+    pub(super) fn take_damaged(&mut self) -> BTreeSet<(ChunkId, u32)> {
+        std::mem::take(&mut self.damaged)
     }
 
     /// Adds a chunk, or replaces it.

@@ -233,9 +233,11 @@ impl Content {
         Ok(chunk.export(blocks).await?)
     }
 
-    /// Has damaged blocks repaired. Returns them as they are then; `None` if no peer has them.
-    async fn repair(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Option<Blocks>> {
-        let Some(repairer) = shared.repairer.get() else { return Ok(None) };
+    /// Has damaged blocks repaired. Returns the piece as it is then.
+    async fn repair(&self, shared: &Shared, blocks: Range<u32>) -> io::Result<Blocks> {
+        let Some(repairer) = shared.repairer.get() else {
+            return self.export(shared, blocks).await;
+        };
         let chunk = self.chunk();
         let (outcome, answer) = oneshot::channel();
         let piece = DamagedPiece { chunk, blocks: blocks.clone(), outcome };
@@ -243,11 +245,12 @@ impl Content {
 
         // A repair may have put the blocks into other slots than those of a share.
         let again = match answer.await.map_err(io::Error::other)? {
-            RepairOutcome::Failed => return Ok(None),
+            // The other blocks of the piece may have been repaired.
+            RepairOutcome::Failed => return self.export(shared, blocks).await,
             RepairOutcome::Postponed => None,
             RepairOutcome::Repaired => Some(self.export(shared, blocks).await?),
         };
-        again.filter(|again| !again.has_damage).map(Some).ok_or_else(|| {
+        again.filter(|again| !again.has_damage).ok_or_else(|| {
             io::Error::other(format!("blocks are damaged, the copy begins again: chunk={chunk}"))
         })
     }
@@ -363,7 +366,7 @@ impl SnapshotSource for Source {
             let piece = item % PIECES * PIECE_BLOCKS..(item % PIECES + 1) * PIECE_BLOCKS;
             let mut blocks = content.export(&shared, piece.clone()).await?;
             if blocks.has_damage {
-                blocks = content.repair(&shared, piece).await?.unwrap_or(blocks);
+                blocks = content.repair(&shared, piece).await?;
             }
             content.ensure_valid(&shared, first_stripes)?;
             Ok(encode_item(&blocks))

@@ -10,7 +10,7 @@ use super::{BLOCK, Chunk, blocks_of};
 use crate::blocking::blocking;
 use crate::decline::Decline;
 use crate::store::StoreError;
-use crate::store::checksum::{DAMAGED, SumKind, Sums, ZERO_BLOCK};
+use crate::store::checksum::{DAMAGED, KnownHash, SumKind, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{
     Location, PART_BLOCKS, Parts, Run, Start, part_of, parts_of, within,
 };
@@ -44,7 +44,23 @@ struct BlockRun {
     first: u32,
     data: Bytes,
     sums: Sums,
-    is_sound: bool,
+    /// The weakest kind of their checksums; `None` for a damaged block.
+    kind: Option<SumKind>,
+}
+
+impl BlockRun {
+    fn is_sound(&self) -> bool {
+        self.kind.is_some()
+    }
+}
+
+/// What a check of some blocks has found.
+#[derive(Default)]
+pub struct Inspection {
+    /// The blocks that do not match their checksums.
+    pub damaged: Vec<u32>,
+    /// The parts that may have checksums of the kind [`SumKind::Crc`].
+    pub old: Parts,
 }
 
 /// Most reads are one run.
@@ -54,7 +70,7 @@ type BlockRuns = SmallVec<BlockRun, 1>;
 fn hash_of(runs: &BlockRuns, method: HashMethod) -> Option<NonZero<u64>> {
     let blocks = runs.iter().flat_map(|run| (run.first..).zip(run.data.as_chunks::<BLOCK>().0));
     let blocks = blocks.map(|(block, bytes)| (block, &bytes[..]));
-    NonZero::new(method.hash(blocks)).filter(|_| runs.iter().all(|run| run.is_sound))
+    NonZero::new(method.hash(blocks)).filter(|_| runs.iter().all(BlockRun::is_sound))
 }
 
 /// What is noted before a range is read with one request, to judge the data afterwards.
@@ -68,8 +84,8 @@ pub struct RunRead {
 pub struct Verified {
     /// Where they lie.
     pub bytes: Range<usize>,
-    /// Their crc32c, if the check has computed it.
-    pub crc: Option<u32>,
+    /// What the check has computed of them.
+    pub hash: Option<KnownHash>,
 }
 
 impl Chunk {
@@ -107,11 +123,11 @@ impl Chunk {
         let kind = self.check_intact(first, data, sums, *releases)?;
 
         let (start, length) = (range.offset() as usize % BLOCK, range.length() as usize);
-        let crc = match (kind, &sums[..]) {
-            (SumKind::Crc, [sum]) if length == BLOCK => self.block_id(first).crc_of(*sum),
+        let hash = match sums[..] {
+            [sum] if length == BLOCK => self.block_id(first).known_hash(kind, sum),
             _ => None,
         };
-        Some(Verified { bytes: start..start + length, crc })
+        Some(Verified { bytes: start..start + length, hash })
     }
 
     /// Reads a range, in pieces that follow one another. Only the slots are read, so coded blocks
@@ -151,13 +167,26 @@ impl Chunk {
     /// # Errors
     /// `Short`; `Io`.
     pub async fn verify(&self, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
-        Ok(self
-            .load(blocks)
-            .await?
-            .iter()
-            .filter(|loaded| !loaded.is_sound)
-            .map(|loaded| loaded.first)
-            .collect())
+        Ok(self.inspect(blocks).await?.damaged)
+    }
+
+    /// As [`Chunk::verify`], and also finds old checksums.
+    ///
+    /// # Errors
+    /// `Short`; `Io`.
+    pub async fn inspect(&self, blocks: Range<u32>) -> Result<Inspection, StoreError> {
+        let mut found = Inspection::default();
+        for BlockRun { first, sums, kind, .. } in self.load(blocks).await? {
+            match kind {
+                None => found.damaged.push(first),
+                Some(SumKind::Crc) => {
+                    let parts = parts_of(&(first..first + sums.len() as u32));
+                    parts.for_each(|part| _ = found.old.add(part));
+                }
+                Some(SumKind::Seeded) => {}
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the blocks of a range that are there, with their checksums. A damaged block keeps
@@ -167,8 +196,8 @@ impl Chunk {
     /// `Short`; `Io`.
     pub async fn export(&self, blocks: Range<u32>) -> Result<Blocks, StoreError> {
         let mut out = Blocks::default();
-        for BlockRun { first, data, sums, is_sound } in self.load(blocks).await? {
-            out.has_damage |= !is_sound;
+        for BlockRun { first, data, sums, kind } in self.load(blocks).await? {
+            out.has_damage |= kind.is_none();
             out.sums.extend((first..).zip(sums));
             out.data.push(data);
         }
@@ -230,9 +259,9 @@ impl Chunk {
     ) -> Result<BlockRuns, StoreError> {
         if let Start::At(slot, skip) = *start
             && let Some((data, sums)) = self.io.read(Address::new(slot, skip), blocks.len()).await?
-            && self.check_intact(blocks.start, &data, &sums, releases).is_some()
+            && let kind @ Some(_) = self.check_intact(blocks.start, &data, &sums, releases)
         {
-            return Ok([BlockRun { first: blocks.start, data, sums, is_sound: true }].into());
+            return Ok([BlockRun { first: blocks.start, data, sums, kind }].into());
         }
         Box::pin(self.load_again(blocks)).await
     }
@@ -255,11 +284,11 @@ impl Chunk {
             let cut = |Run { blocks, .. }: &&Run| {
                 let at = (blocks.start - span.start) as usize..(blocks.end - span.start) as usize;
                 let (data, sums) = (data.slice(at.start * BLOCK..at.end * BLOCK), &sums[at]);
-                let is_sound = self.matches(blocks.start, &data, sums);
-                BlockRun { first: blocks.start, data, sums: sums.into(), is_sound }
+                let kind = self.check(blocks.start, &data, sums);
+                BlockRun { first: blocks.start, data, sums: sums.into(), kind }
             };
             let all: BlockRuns = runs.iter().map(cut).collect();
-            if all.iter().all(|loaded| loaded.is_sound)
+            if all.iter().all(BlockRun::is_sound)
                 && self.releases.load(Ordering::SeqCst) == releases
             {
                 return Ok(all);
@@ -299,7 +328,7 @@ impl Chunk {
             && self.address(blocks.start).is_some_and(|at| self.io.admits(at))
     }
 
-    fn uncache(&self, blocks: &Range<u32>) {
+    pub(super) fn uncache(&self, blocks: &Range<u32>) {
         for slot in self.layout(part_of(blocks.start)).slots() {
             self.io.forget(Address::new(slot, blocks.start % PART_BLOCKS), blocks.len());
         }
@@ -317,22 +346,17 @@ impl Chunk {
             if bytes.is_none() {
                 tracing::error!(chunk = %self.id, block, "the disk can not read a block");
             }
-            let sum =
-                if bytes.is_none() || state.doubtful.contains(&block) { DAMAGED } else { sum };
+            let sum = if state.doubtful.contains(&block) { DAMAGED } else { sum };
+            let kind = bytes.as_ref().and_then(|bytes| self.check(block, bytes, &[sum]));
             let data = bytes.unwrap_or(Bytes::from_static(&ZERO_BLOCK));
-            BlockRun {
-                first: block,
-                is_sound: self.matches(block, &data, &[sum]),
-                data,
-                sums: [sum].into(),
-            }
+            BlockRun { first: block, data, sums: [sum].into(), kind }
         };
         Ok(self.stored(&state.map, blocks)?.into_iter().map(judge).collect())
     }
 
     /// Returns the bytes of `range`, of which these blocks are there.
     fn assemble(&self, range: ChunkRange, all: BlockRuns) -> Result<Vec<Bytes>, StoreError> {
-        if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound) {
+        if let Some(damaged) = all.iter().find(|loaded| !loaded.is_sound()) {
             return Err(StoreError::Corrupt { chunk: self.key(), block: damaged.first });
         }
 

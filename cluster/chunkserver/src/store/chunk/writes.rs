@@ -6,9 +6,9 @@
 //! Must not know: which entry asked for the change.
 
 use super::targets::{Target, base_after};
-use super::{BLOCK, Chunk, Proof, State, WriteMode, blocks_of};
+use super::{BLOCK, Chunk, Proof, Rewrite, State, WriteMode, blocks_of};
 use crate::store::StoreError;
-use crate::store::checksum::{DAMAGED, Sums, ZERO_BLOCK};
+use crate::store::checksum::{DAMAGED, SumKind, Sums, ZERO_BLOCK};
 use crate::store::chunk_map::{Location, PART_BLOCKS, Parts, Slot, part_of, parts_of, within};
 use crate::store::map_history::Moment;
 use crate::store::part_layout::{Layout, Placement};
@@ -19,6 +19,9 @@ use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_BLOCKS};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// The unit in which the overwritten bytes of a damaged block are counted.
+const SECTOR: usize = BLOCK / u8::BITS as usize;
 
 /// A block into which a part was merged although its old content is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,7 +39,7 @@ enum Verdict {
     /// With this checksum.
     Sound(u32),
     /// Its other bytes are damaged, and whether its checksum says so already.
-    Damaged { is_marked: bool },
+    Damaged { is_marked: bool, rewrite: Rewrite },
     /// It keeps this checksum: a later entry shows whether it is damaged.
     Doubtful(u32),
 }
@@ -319,11 +322,17 @@ impl Chunk {
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
         let mut is_marked = false;
+        let mut rewritten = 0;
         if let Some((_, stored)) = self.stored(&state.map, &(block..block + 1))?.pop() {
             is_marked = stored.sum == DAMAGED;
             match stored.bytes {
                 Some(found) => {
                     bytes.copy_from_slice(&found);
+                    if let Some(rewrite) = state.rewrites.get(&block)
+                        && self.matches(block, &found, &[rewrite.sum])
+                    {
+                        rewritten = rewrite.sectors;
+                    }
                     mismatch = Some(stored.sum).filter(|sum| !self.matches(block, &found, &[*sum]));
                 }
                 None => {
@@ -337,11 +346,22 @@ impl Chunk {
             }
         }
 
-        bytes[offset as usize % BLOCK..][..part.len()].copy_from_slice(part);
+        let start = offset as usize % BLOCK;
+        bytes[start..][..part.len()].copy_from_slice(part);
+        let sum = |kind| self.block_id(block).sum(kind, &bytes);
         let verdict = match mismatch {
-            Some(kept) if kept == DAMAGED || !mode.is_replayed => Verdict::Damaged { is_marked },
+            Some(kept) if kept == DAMAGED || !mode.is_replayed => {
+                let whole = start.div_ceil(SECTOR)..(start + part.len()) / SECTOR;
+                let sectors = whole.fold(rewritten, |sectors, sector| sectors | 1 << sector);
+                if sectors == u8::MAX {
+                    Verdict::Sound(sum(mode.sums))
+                } else {
+                    let rewrite = Rewrite { sectors, sum: sum(SumKind::Seeded) };
+                    Verdict::Damaged { is_marked, rewrite }
+                }
+            }
             Some(kept) if !self.matches(block, &bytes, &[kept]) => Verdict::Doubtful(kept),
-            _ => Verdict::Sound(self.block_id(block).sum(mode.sums, &bytes)),
+            _ => Verdict::Sound(sum(mode.sums)),
         };
         Ok(MergedBlock { block, bytes: bytes.into(), verdict })
     }
@@ -349,7 +369,7 @@ impl Chunk {
     /// Misses until it is durable that a block is damaged, if its bytes are about to be replaced in
     /// the only map that has them.
     fn ensure_marked(&self, state: &mut State, merged: &MergedBlock) -> Result<(), StoreError> {
-        if merged.verdict == (Verdict::Damaged { is_marked: false })
+        if matches!(merged.verdict, Verdict::Damaged { is_marked: false, .. })
             && let Location::At(slot) = state.map.location(merged.block)
             && !self.io.slabs.is_shared(slot)
             && let Some(page) = self.mark_damaged(state, merged.block)
@@ -458,10 +478,13 @@ impl Chunk {
             Verdict::Sound(_) => None,
             Verdict::Doubtful(_) => {
                 state.doubtful.insert(block);
+                self.suspect(block);
                 None
             }
-            Verdict::Damaged { .. } => {
+            Verdict::Damaged { rewrite, .. } => {
                 state.overlaid.insert(block);
+                state.rewrites.insert(block, rewrite);
+                self.suspect(block);
                 Some(DamagedBlock(block))
             }
         }
@@ -511,7 +534,7 @@ impl Chunk {
 }
 
 impl State {
-    fn address(&self, block: u32) -> Address {
+    pub(super) fn address(&self, block: u32) -> Address {
         let Location::At(slot) = self.map.location(block) else {
             unreachable!("the part was given a slot")
         };
@@ -522,6 +545,9 @@ impl State {
     /// have the same one.
     fn note_write(&mut self, blocks: &Range<u32>) {
         self.doubtful.retain(|block| !blocks.contains(block));
+        if !self.rewrites.is_empty() {
+            self.rewrites.retain(|block, _| !blocks.contains(block));
+        }
         if let Some(block) = self.watched.filter(|block| blocks.contains(block)) {
             self.overlaid.insert(block);
         }

@@ -5,7 +5,7 @@ mod many_maps;
 
 use super::*;
 use crate::store::Slabs;
-use crate::store::checksum::SumKind;
+use crate::store::checksum::{BlockId, SumKind};
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::Start;
 use crate::store::map_history::Moment;
@@ -250,6 +250,62 @@ fn damage_is_seen_and_never_spread() {
     assert_eq!(bench.store.disk().damaged.get(), 5);
     apply(&bench.store, &Op::Write(4096, 4096, 8), WriteMode::FIRST);
     assert_eq!(bench.read(4096, 4096).expect("written whole"), vec![8; 4096]);
+}
+
+#[test]
+fn damage_ends_when_all_sectors_of_its_block_are_overwritten() {
+    let bench = Bench::written(4096, 5);
+    bench.write_raw(0, 77, &[6]);
+    let write_sector =
+        |sector: u32| apply(&bench.store, &Op::Write(sector * 512, 512, 7), WriteMode::FIRST);
+    (0..7).for_each(write_sector);
+    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
+
+    // A sector that rots after its write must be written again.
+    bench.write_raw(0, 77, &[6]);
+    assert_eq!(wait(bench.chunk().verify(0..1)).expect("reads"), [0]);
+    write_sector(7);
+    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
+    (0..7).for_each(write_sector);
+    assert_eq!(bench.read(0, 4096).expect("is sound"), [7; 4096]);
+}
+
+#[test]
+fn a_checksum_is_renewed_only_for_bytes_that_are_confirmed() {
+    let [old, new] = [1, 2].map(|byte| {
+        let data = [byte; 4092];
+        [&data[..], &crate::store::checksum::crc32c(&data).to_le_bytes()].concat()
+    });
+    let bench = Bench::new();
+    write(&bench.store, id(), 0, &new, WriteMode { sums: SumKind::Crc, is_replayed: false });
+    let chunk = bench.chunk();
+    let method = HashMethod::Xxh3 { seed: 7 };
+    let right = method.hash([(0, &new[..])].into_iter());
+    let renew = || wait(chunk.renew(0, method, |hash| hash == right)).expect("the disk works");
+    let is_old = || wait(chunk.inspect(0..1)).expect("reads").old.has(0);
+
+    bench.write_raw(0, 0, &old);
+    assert!(!renew() && is_old());
+    bench.write_raw(0, 0, &new);
+    assert!(renew() && !is_old());
+    bench.write_raw(0, 0, &old);
+    assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
+}
+
+#[test]
+fn an_outvoted_block_or_hole_fails_until_it_has_the_bytes_of_the_majority() {
+    let bench = Bench::written(4096, 5);
+    let chunk = bench.chunk();
+    for block in [0, 1] {
+        let sum = BlockId::of_chunk(id(), block).sum(SumKind::Seeded, &[6; 4096]);
+        wait(bench.store.disk().io.retry(|| chunk.expect_sum(block, sum))).expect("marks");
+        assert!(matches!(bench.read(block * 4096, 1), Err(StoreError::Corrupt { .. })));
+
+        chunk.watch(block);
+        assert!(!bench.repair(&chunk, block, &[7; 4096]));
+        assert!(bench.repair(&chunk, block, &[6; 4096]));
+    }
+    assert_eq!(bench.read(0, 8192).expect("is sound"), [6; 8192]);
 }
 
 #[test]
