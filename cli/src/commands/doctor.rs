@@ -3,15 +3,17 @@
 //! Called by `main`. Every check ends in time, and one that can not be made says so.
 
 mod bundle;
+mod fallbacks;
 mod findings;
 mod fstab;
 mod host;
 mod network;
 mod peers;
+mod processes;
 mod rdma;
 mod storage;
 
-use crate::flags::Global;
+use crate::flags::{Global, RuntimeDir};
 use crate::ui::output::Output;
 use anyhow::ensure;
 use findings::Findings;
@@ -25,6 +27,8 @@ pub(crate) struct Doctor {
     /// tar.gz file. It has no keys, but the names of hosts and volumes. Needs root
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     bundle: Option<PathBuf>,
+    #[command(flatten)]
+    runtime: RuntimeDir,
 }
 
 /// Makes all checks, and prints what they have found.
@@ -39,6 +43,7 @@ pub(crate) async fn run(args: Doctor, global: &Global, output: Output) -> anyhow
     let mut findings = Findings::default();
     host::check(&global.trust_dir, &mut findings).await;
     storage::check(&mut findings).await;
+    fallbacks::check(args.runtime.runtime_dir, &mut findings).await;
     fstab::check(&mut findings);
     peers::check(global, &mut findings).await;
     output.print(&findings, Findings::describe)?;
