@@ -463,6 +463,11 @@ impl RingLink {
         self.metrics.started(request.op, super::data_of(&request).into());
         let allowed = self.session.ensure_allowed(&request, self.facts.read_only);
         let payload = allowed.and_then(|()| running.payload(&self.session, &self.buffers));
+        if request.op == BlockOp::Write && self.connection.is_closed_now() {
+            // `write_is_atomic`: once nebd has closed the link, it may free or reuse the memory,
+            // so the copy may be half of something else.
+            return self.metrics.dropped(request.op, super::data_of(&request).into());
+        }
         let ticket = self.requests.insert(running);
 
         let is_fast = payload.is_ok()

@@ -49,6 +49,15 @@ impl Connection {
         }
         self.open_at.is_none()
     }
+
+    /// As [`Connection::is_closed`], without relying on an earlier check.
+    pub(super) fn is_closed_now(&mut self) -> bool {
+        if hung_up(&self.socket) {
+            self.open_at = None;
+            return true;
+        }
+        false
+    }
 }
 
 /// Who waits for the answer to a request.

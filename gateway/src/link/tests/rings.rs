@@ -566,6 +566,26 @@ async fn what_is_read_for_a_nebd_that_has_left_goes_nowhere() {
     assert_eq!(found, [0; 512], "the memory may be of another use by now");
 }
 
+/// nebd has answered its client with an error by then, and has freed the write's memory.
+#[tokio::test]
+async fn a_write_of_a_nebd_that_has_left_is_not_begun() {
+    let bench = Bench::new(1, Duration::from_secs(60));
+    let (ours, theirs) = UnixStream::pair().expect("a pair");
+    let served = tokio::spawn(serve(theirs, Arc::clone(&bench.links)));
+    let mut nebd = RingNebd::open(ours, "volume").await;
+    for id in [1, 2] {
+        nebd.push(&request(id, BlockOp::Write, 0, 512), &[piece(0, 0, 512)]);
+    }
+    nebd.ring.publish();
+    bench.until(|log| log.contains(&("start", 1))).await;
+
+    // The link learns of the end of the first write before it reads its socket again.
+    bench.engine.gate.add_permits(2);
+    drop(nebd.control);
+    served.await.expect("ends");
+    assert!(!bench.engine.log.lock().contains(&("start", 2)));
+}
+
 /// An upgrade failed, and it is unknown which epoch is the newest.
 #[tokio::test]
 async fn a_link_goes_over_to_a_session_that_is_opened_anew_and_is_served_until_then() {
