@@ -15,6 +15,8 @@ use spline_types::{
 /// transfer, and in two eighths.
 const START: u32 = 30 * PART;
 const BYTES: u32 = 4 * PART;
+/// A write within one aligned range of so many bytes is promised to be atomic.
+pub(crate) const ATOMIC: u32 = 16 << 10;
 
 /// The range of a chunk that is changed.
 pub(crate) fn window() -> ChunkRange {
@@ -84,10 +86,12 @@ impl Change {
             _ => ChunkOp::Write,
         };
 
-        // Less than a block, whole blocks, whole parts, parts with something before and after.
+        // Less than a block, whole blocks, a page of a database, whole parts, parts with something
+        // before and after.
         let (unit, units) = match rng.random_range(0..10) {
             0..4 => (1, 1..BLOCK),
-            4..7 => (BLOCK, 1..6),
+            4..6 => (BLOCK, 1..6),
+            6 => (ATOMIC, 1..2),
             7..9 => (PART, 1..3),
             _ => (1, PART..5 * PART / 2),
         };

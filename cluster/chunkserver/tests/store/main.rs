@@ -1,15 +1,16 @@
 //! The store and the log together: power cuts under a real ext4, and a random model of three
 //! replicas.
 //!
-//! Tests: [`model`], [`slot_references`], [`eras`], [`merges`], [`local_reads`], [`space`], and the
-//! power cuts in [`system`]. They write [`change`]s to a [`server`], which has raft, or to a
-//! [`replica`], for which the test plays raft. [`history`] checks the data of a replica, [`audit`]
-//! the names of slots. [`volume`] adds snapshots, rollbacks and a layer to the model and to the
-//! power cuts.
+//! Tests: [`model`], [`slot_references`], [`eras`], [`merges`], [`local_reads`], [`space`],
+//! [`atomic_writes`], and the power cuts in [`system`]. They write [`change`]s to a [`server`],
+//! which has raft, or to a [`replica`], for which the test plays raft. [`history`] checks the data
+//! of a replica, [`audit`] the names of slots. [`volume`] adds snapshots, rollbacks and a layer to
+//! the model and to the power cuts.
 //!
 //! A write on its way down: ext4 → [`device`] (a loop device) → [`fuse`] → [`recording`]. The
 //! product has no hooks for this.
 
+mod atomic_writes;
 mod audit;
 mod change;
 mod device;

@@ -40,6 +40,7 @@ pub(crate) fn short_log(io: &IoThread) -> WalConfig {
     WalConfig {
         segment_bytes: 256 << 10,
         limit_bytes: 512 << 10,
+        level: ClusterLevel::new(slab_level()),
         queue: Some(io.queue().clone()),
         ..WalConfig::default()
     }
@@ -57,8 +58,8 @@ pub(crate) fn open_disk(dir: &Path, queue: DiskQueue) -> (Arc<Disk>, Arc<Metrics
     (Disk::new(io, metrics.checksum_errors.clone(), ClusterLevel::new(slab_level())), metrics)
 }
 
-/// Whether slabs are opened at a level before the checksum log and split parts. A log that exists
-/// is used all the same.
+/// Whether the log and the slabs are opened at a level before the checksum log and split parts. A
+/// checksum log that exists is used all the same.
 pub(crate) static IS_BEFORE_CHECKSUM_LOG: AtomicBool = AtomicBool::new(false);
 
 fn slab_level() -> Level {
@@ -93,8 +94,11 @@ impl Server {
 
     async fn open(dir: &Path) -> Self {
         let io = io_thread();
-        let config =
-            RaftConfig { wal: short_log(&io), ..RaftConfig::new(dir.join("raft"), host_of(ID)) };
+        let config = RaftConfig {
+            wal: short_log(&io),
+            level: ClusterLevel::new(slab_level()),
+            ..RaftConfig::new(dir.join("raft"), host_of(ID))
+        };
         let host = RaftHost::open(config, &mut Registry::default()).await.expect("the log opens");
         let (disk, metrics) = open_disk(dir, io.queue().clone());
         let blob_store = Arc::new(WatchedBlobStore {

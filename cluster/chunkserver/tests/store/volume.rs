@@ -45,7 +45,7 @@ impl Content {
 }
 
 /// The model codes nothing.
-struct NoStripes;
+pub(crate) struct NoStripes;
 
 impl reads::StripeReader for NoStripes {
     async fn read_coded(&self, _: &Coded, _: ChunkRange) -> Result<reads::CodedData, StripeError> {

@@ -87,7 +87,7 @@ pub async fn answer(
         let is_outdated = |(chunk, map): (&Chunk, &Map)| chunk.map().history != map.history;
         let may_be_deleted = matches!(answer, Err(ReadError::Stripe(StripeError::Damaged)))
             && viewed.found().is_some_and(is_outdated);
-        if store.is_current(&viewed) && !may_be_deleted {
+        if store.is_current(&viewed) && viewed.has_same_sources(command.range) && !may_be_deleted {
             return answer;
         }
     }

@@ -229,27 +229,36 @@ impl Chunk {
 
     /// Returns the blocks of a range that are there, in order.
     async fn load(&self, blocks: Range<u32>) -> Result<BlockRuns, StoreError> {
-        let (mut runs, has_splits, releases) = {
+        let (runs, releases) = {
             let state = self.shared();
-            (
-                state.map.slot_runs(blocks),
-                state.map.has_splits(),
-                self.releases.load(Ordering::SeqCst),
-            )
+            (state.map.slot_runs(blocks.clone()), self.releases.load(Ordering::SeqCst))
         };
-        runs.retain(|run| run.start != Start::Nowhere);
+        match &runs[..] {
+            [] | [Run { start: Start::Nowhere, .. }] => Ok(BlockRuns::new()),
+            [run] => self.load_run(run, releases).await,
+            runs => Box::pin(self.load_scattered(blocks, runs, releases)).await,
+        }
+    }
 
-        if let [run] = &runs[..] {
-            return self.load_run(run, releases).await;
-        }
-        if has_splits {
-            return Box::pin(self.load_splits(&runs, releases)).await;
-        }
-        Ok(try_join_all(runs.iter().map(|run| self.load_run(run, releases)))
-            .await?
-            .into_iter()
-            .flatten()
-            .collect())
+    /// `write_is_atomic`: each run is of one moment, but not all are of the same. A write that
+    /// covers several runs joins them, so the map shows whether there was one.
+    async fn load_scattered(
+        &self,
+        blocks: Range<u32>,
+        runs: &[Run],
+        releases: u64,
+    ) -> Result<BlockRuns, StoreError> {
+        let stored = Vec::from_iter(runs.iter().filter(|run| run.start != Start::Nowhere).cloned());
+        let has_splits = self.shared().map.has_splits();
+        let loaded = if has_splits {
+            self.load_splits(&stored, releases).await?
+        } else {
+            let each = stored.iter().map(|run| self.load_run(run, releases));
+            try_join_all(each).await?.into_iter().flatten().collect()
+        };
+
+        let is_unchanged = self.shared().map.slot_runs(blocks.clone())[..] == *runs;
+        if is_unchanged { Ok(loaded) } else { self.load_again(&blocks).await }
     }
 
     async fn load_run(

@@ -9,7 +9,8 @@ use crate::store::chunk_map::Map;
 use crate::store::map_history::MapId;
 use spline_types::limits::DIFF_CHUNKS;
 use spline_types::{
-    ChangeBits, ChunkChanges, ChunkDiff, ChunkId, ChunkIndex, CloneBitmap, Era, View, VolumeId,
+    ChangeBits, ChunkChanges, ChunkDiff, ChunkId, ChunkIndex, ChunkRange, CloneBitmap, Era, View,
+    VolumeId,
 };
 use std::sync::Arc;
 
@@ -28,6 +29,24 @@ impl ChunkView {
     pub fn found(&self) -> Option<(&Chunk, &Map)> {
         let (chunk, map) = self.candidate.as_ref()?;
         (!self.view.snapshot || map.history.since <= self.view.era).then_some((chunk, map))
+    }
+
+    /// Whether each block of `range` still comes from where it did: a slot, the stripe, or the
+    /// layer below. Otherwise a read may have mixed old and new blocks of one write
+    /// (`write_is_atomic`).
+    pub fn has_same_sources(&self, range: ChunkRange) -> bool {
+        let Some((chunk, before)) = self.found() else { return true };
+        if before.history.bitmap.is_none() && before.history.coded.is_none() {
+            return true;
+        }
+
+        let now = chunk.map();
+        let source = |map: &Map, block: u32| {
+            (map.history.covered().has(block), map.has_coded(&(block..block + 1)))
+        };
+        std::ptr::eq(before, &*now)
+            || CloneBitmap::blocks_of(range)
+                .all(|block| source(before, block) == source(&now, block))
     }
 }
 

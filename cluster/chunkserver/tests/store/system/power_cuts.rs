@@ -230,8 +230,8 @@ async fn submit(server: &Server, id: CopysetId, Entry { command, payload, answer
     .await;
 }
 
-/// Each chunk must have its last acknowledged change, and the one under way whole or not at all.
-/// Returns the contents.
+/// Each chunk must have its last acknowledged change, and the one under way whole or not at all
+/// (`write_is_atomic`). Returns the contents.
 async fn recover(dir: &Path, (versions, volumes): &Versions, point: usize) -> Contents {
     let server = Server::boot(dir).await;
     let mut contents = Vec::new();
