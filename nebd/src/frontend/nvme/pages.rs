@@ -14,6 +14,11 @@ pub(super) const ACCESS_NOTICE: u32 = 1 << 11;
 /// Most requests for events of one controller.
 pub(super) const EVENT_REQUESTS_MAX: usize = 4;
 
+/// The cluster writes all or nothing of a write within one aligned range of so many bytes
+/// (`write_is_atomic`). Other storage does not, but only the cluster's volumes have NVMe exports.
+const ATOMIC_WRITE_BYTES: u32 = 16 << 10;
+const _: () = assert!(CHUNK_PART_BYTES.is_multiple_of(ATOMIC_WRITE_BYTES));
+
 /// Whether the namespace can be used through this portal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Access {
@@ -91,17 +96,21 @@ pub(super) fn controller(id: u16, subsystem: Option<&Subsystem>) -> Vec<u8> {
 pub(super) fn namespace(subsystem: &Subsystem) -> Vec<u8> {
     let block = u64::from(subsystem.block_size);
     let blocks = subsystem.size_bytes / block;
-    let [write, deallocate] =
-        [CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES].map(|it| u64::from(it) / block - 1);
+    let [write, deallocate, atomic] = [CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES, ATOMIC_WRITE_BYTES]
+        .map(|it| u64::from(it) / block - 1);
 
     let mut page = Page::default();
     page.numbers(&[
         (0, 8, blocks),                 // NSZE
         (8, 8, blocks),                 // NCAP
         (16, 8, blocks),                // NUSE
-        (24, 1, 1 << 4),                // NSFEAT: the preferred sizes are valid
+        (24, 1, 1 << 4 | 1 << 1),       // NSFEAT: the preferred and atomic sizes are valid
         (30, 1, 1),                     // NMIC: shared
         (33, 1, 0b1001),                // DLFEAT: reads zeros, write zeroes may deallocate
+        (34, 2, atomic),                // NAWUN
+        (36, 2, atomic),                // NAWUPF
+        (40, 2, atomic),                // NABSN
+        (44, 2, atomic),                // NABSPF
         (64, 2, write),                 // NPWG
         (66, 2, write),                 // NPWA
         (68, 2, deallocate),            // NPDG

@@ -21,6 +21,7 @@ fn an_export_serves_its_hosts_and_only_them() -> anyhow::Result<()> {
     }
 
     let mut controller = path.connect()?;
+    atomic_writes(&mut controller.admin)?;
     growth(&cluster, &mut controller)?;
     strangers(&cluster, &path)?;
     let other = allow_other(&cluster, &path)?;
@@ -116,6 +117,14 @@ fn commands(io: &mut Queue, byte: u8) -> anyhow::Result<()> {
         assert_eq!(io.call(command, &mut [])?.status, status, "{command:x?}");
     }
     ensure!(io.fetch(Command::io(2, 0, MIB))? == model, "the volume differs");
+    Ok(())
+}
+
+/// 16 KiB are 32 blocks, and the fields count from 0. Boundaries begin at block 0.
+fn atomic_writes(admin: &mut Queue) -> anyhow::Result<()> {
+    let namespace = admin.fetch(Command::new(6, &[0], 4096))?;
+    ensure!(namespace[24] & 2 != 0, "the namespace has no atomic sizes of its own");
+    assert_eq!(namespace[34..46], *[31u16, 31, 0, 31, 0, 31].map(u16::to_le_bytes).as_flattened());
     Ok(())
 }
 

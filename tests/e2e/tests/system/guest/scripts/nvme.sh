@@ -42,6 +42,16 @@ inspect() {
 	done
 }
 
+# Linux shows the limits of atomic writes from 6.11 on. Before, they only cap the physical block size.
+atomic_writes() {
+	queue=/sys/block/${disk#/dev/}/queue
+	grep -x 4096 "$queue/physical_block_size"
+	if [ -e "$queue/atomic_write_unit_max_bytes" ]; then
+		grep -x 16384 "$queue/atomic_write_unit_max_bytes"
+		grep -x 16384 "$queue/atomic_write_boundary_bytes"
+	fi
+}
+
 # 8 MiB from $1 MiB on, with the pattern $2.
 region() {
 	fio --name=region --filename="$disk" --offset="$1M" --size=8M --bs=64k --ioengine=libaio --direct=1 --iodepth=8 \

@@ -148,6 +148,7 @@ fn linux_uses_an_export_and_tshark_decodes_it() -> Result<()> {
         shell(&mut guest, "discover; is records 2")?;
         shell(&mut guest, "connect_all --hdr-digest --data-digest; await_both_paths; inspect")?;
         shell(&mut guest, "grep -x $uuid /sys/block/${disk#/dev/}/uuid")?;
+        shell(&mut guest, "atomic_writes")?;
         // The admin queue, and one for each processor.
         shell(&mut guest, "grep -x 3 /sys/class/nvme/*/queue_count")?;
 
