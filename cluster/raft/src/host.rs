@@ -170,7 +170,7 @@ fn openraft_config(config: &RaftConfig) -> Result<Config, RaftError> {
 }
 
 impl RaftError {
-    /// Whether [`RaftHost::open`] has failed because the log may have lost what it has acknowledged.
+    /// Whether [`RaftHost::open`] has failed because the log may have lost acknowledged records.
     pub fn is_corrupt_log(&self) -> bool {
         let RaftError::Io(error) = self else { return false };
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<WalError>());

@@ -342,7 +342,7 @@ impl LogStore {
             return Err(error);
         };
         if state.unreadable < Some(range.start) {
-            tracing::warn!(%error, "a follower gets a replica transfer in place of damaged entries");
+            tracing::warn!(%error, "a follower gets a transfer in place of damaged entries");
             state.unreadable = Some(applied.min(range.end - 1));
         }
         Ok(Vec::new())

@@ -53,8 +53,8 @@ const REMEDY: &str = "is its disk mounted? If it is lost and spline mds status s
      and set join; if none leads, keep data_dir and run spline-mds restore";
 
 /// What helps if the log may have lost promises. It must not vote again.
-const DAMAGE_REMEDY: &str = "if spline mds status shows a leader, move data_dir away, set join, and \
-     remove the old id; if none leads, keep data_dir and run spline-mds restore";
+const DAMAGE_REMEDY: &str = "if spline mds status shows a leader, move data_dir away, set join, \
+     and remove the old id; if none leads, keep data_dir and run spline-mds restore";
 
 /// An open data directory.
 pub(crate) struct Directory {

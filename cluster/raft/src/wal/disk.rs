@@ -124,11 +124,6 @@ impl Directory {
         Ok(Directory { path: path.to_owned(), mode, _lock: lock })
     }
 
-    /// How data reaches the disk.
-    pub fn mode(&self) -> WriteMode {
-        self.mode
-    }
-
     fn options(&self) -> OpenOptions {
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(OWNER_ONLY);
@@ -151,7 +146,8 @@ pub(super) fn is_bad_sector(error: &io::Error) -> bool {
     matches!(errno, Some(Errno::EIO | Errno::ENODATA | Errno::EILSEQ | Errno::EBADMSG))
 }
 
-/// Finds the smallest direct write that the filesystem accepts. Without one, the page cache is used.
+/// Finds the smallest direct write that the filesystem accepts. Without one, the page cache is
+/// used.
 fn probe(dir: &Path) -> io::Result<WriteMode> {
     // Btrfs accepts smaller direct writes, but passes them through the page cache.
     let is_btrfs = statfs(dir).is_ok_and(|found| found.filesystem_type() == BTRFS_SUPER_MAGIC);

@@ -256,8 +256,8 @@ fn read_records(
     true
 }
 
-/// The newest generation of the intact batches from `start` on: of `log`, or of any log if it is not
-/// known which one this is.
+/// The newest generation of the intact batches from `start` on: of `log`, or of any log if it is
+/// not known which one this is.
 fn newest_generation(file: &[u8], start: usize, log: Option<u64>) -> Option<u64> {
     let batches = (start..file.len()).step_by(SECTOR).filter_map(|at| BatchHeader::find(file, at));
     let own = batches.filter(|batch| log.is_none_or(|log| log == batch.log));
