@@ -171,7 +171,7 @@ impl NamedStripes {
                 self.may_be_cancelled = true;
             }
             Command::Living { volume, .. } => _ = self.changed_volumes.insert(volume),
-            Command::Fence { .. } | Command::Seal { .. } => {}
+            Command::Fence { .. } | Command::Seal { .. } | Command::Outvote { .. } => {}
         }
         Ok(())
     }
