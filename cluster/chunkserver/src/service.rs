@@ -24,7 +24,7 @@ use rights::{ROLES, Rights};
 use spline_process::resource_shortage::Shortage;
 use spline_trust::{Peer, RateLimit, Stream, TenantTerms, Trust};
 use spline_types::{ChunkCommand, ChunkOp, CopysetId, Fault, Invalid, Unavailable};
-use spline_wire::chunk_messages::{Reply, decode_request_with, encode_extents};
+use spline_wire::chunk_messages::{ReadMode, Reply, decode_request_with, encode_extents};
 use spline_wire::tenant_budget::TenantBudgets;
 use spline_wire::{Frame, FrameSender, Identity, Kind, RoleAcceptor, WireError};
 use std::future::poll_fn;
@@ -362,7 +362,7 @@ impl Service {
         );
 
         let replication = (copyset.as_ref())
-            .filter(|_| command.op != ChunkOp::Read)
+            .filter(|_| command.op != ChunkOp::Read || terms.mode == ReadMode::ConfirmedLeader)
             .and_then(|copyset| copyset.group().replication());
         let grant = result.as_ref().ok().and_then(|served| served.grant);
         let (reply, payload) = match result.map(|Served { outcome, .. }| outcome) {

@@ -288,6 +288,11 @@ impl ClusterClient {
         Ok(copysets)
     }
 
+    /// See [`Routes::distrust_leaders`].
+    pub(crate) fn distrust_leaders(&self) {
+        self.shared.routes.distrust_leaders();
+    }
+
     /// Returns a data path without a session.
     pub(crate) fn data_path(
         &self,

@@ -68,6 +68,12 @@ impl LentVolume {
         self.cluster.network().mds.bans.add(chunkservers);
     }
 
+    /// Makes later reads see all that anybody has written before this call. The next read of each
+    /// copyset waits until its leader has confirmed its leadership.
+    pub fn distrust_leaders(&self) {
+        self.cluster.distrust_leaders();
+    }
+
     /// Reads 32 MiB at most, from allocated segments.
     ///
     /// # Errors

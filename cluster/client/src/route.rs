@@ -4,13 +4,17 @@
 //! The leader is learned from the answers of replicas. The metadata server is asked for members and
 //! addresses; its word on the leader counts only for copysets that no replica has answered for yet.
 //! It is asked in the background, so IO to known copysets does not need it.
+//!
+//! `no_stale_read`: a deposed leader whose clock has left out a pause still believes in its lease.
+//! So a read may rely on a lease only at the **proven** leader: the newest one that has committed a
+//! change or confirmed its leadership for this client. That one has all that the client knows of.
 
 use crate::mds_types::{MetaError, RouteUpdate};
 use crate::transport::Network;
 use fnv::FnvHashMap;
 use futures_util::FutureExt;
 use spline_types::lock::{Mutex, RwLock};
-use spline_types::{ChunkserverId, CopysetId};
+use spline_types::{ChunkserverId, CopysetId, LogPosition, ReplicaId};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -35,6 +39,29 @@ pub(crate) struct Routes {
     table: RwLock<Table>,
     asking: Mutex<PendingLookup>,
     learned: Notify,
+    /// The present [`Tick`]. It rises only under the table's write lock.
+    clock: AtomicU64,
+}
+
+/// Orders requests and the changes of proofs, without a real clock.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct Tick(u64);
+
+/// A leader in one term. Later ones are greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Leadership {
+    term: u64,
+    replica: u64,
+}
+
+/// What the answers of a copyset have proven.
+#[derive(Clone, Copy, Debug)]
+struct Proof {
+    leadership: Leadership,
+    /// That leader has all that was committed before this tick.
+    complete_at: Tick,
+    /// When an answer last named another leadership than the known one.
+    disputed_at: Tick,
 }
 
 /// The cache. Pure.
@@ -43,6 +70,8 @@ pub(crate) struct Table {
     addresses: FnvHashMap<ChunkserverId, SocketAddr>,
     copysets: FnvHashMap<CopysetId, Route>,
     local: FnvHashMap<ChunkserverId, LocalServer>,
+    /// When the client last learned of changes whose leaders it does not know.
+    distrusted_at: Tick,
 }
 
 /// A chunkserver on this host.
@@ -85,6 +114,7 @@ struct Route {
     leader: Option<ChunkserverId>,
     /// The last leader, if it no longer answers as leader. It is asked last.
     doubted: Option<ChunkserverId>,
+    proof: Option<Proof>,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +133,15 @@ impl Table {
         copyset: CopysetId,
         asked: &[ChunkserverId],
     ) -> Option<(ChunkserverId, SocketAddr)> {
-        let route = self.copysets.get(&copyset)?;
+        self.target_in(self.copysets.get(&copyset)?, asked)
+    }
+
+    #[inline]
+    fn target_in(
+        &self,
+        route: &Route,
+        asked: &[ChunkserverId],
+    ) -> Option<(ChunkserverId, SocketAddr)> {
         let address = |id: ChunkserverId| self.addresses.get(&id).map(|&address| (id, address));
         let fresh = |id: &ChunkserverId| !asked.contains(id);
         if let Some(found) = route.leader.filter(fresh).and_then(address) {
@@ -111,6 +149,18 @@ impl Table {
         }
         let trusted = route.members.iter().copied().filter(|&id| Some(id) != route.doubted);
         trusted.chain(route.doubted).filter(fresh).find_map(address)
+    }
+
+    /// Whether a read may rely on the lease of a server. Without a proof, the client has changed
+    /// nothing there, and a session's first request logs its epoch behind all earlier changes.
+    fn trusts(&self, route: &Route, server: ChunkserverId) -> bool {
+        match route.proof {
+            Some(Proof { leadership, complete_at, .. }) => {
+                ReplicaId::from_raw(leadership.replica).chunkserver() == server
+                    && complete_at >= self.distrusted_at
+            }
+            None => self.distrusted_at == Tick::default(),
+        }
     }
 
     /// Returns a member on this host that is not avoided, if the leader is known and on another.
@@ -185,6 +235,57 @@ impl Routes {
         asked: &[ChunkserverId],
     ) -> Option<(ChunkserverId, SocketAddr)> {
         self.table.read().target(copyset, asked)
+    }
+
+    /// The first [target](Table::target) of a copyset, if a read may rely on its lease.
+    pub(crate) fn trusted_target(&self, copyset: CopysetId) -> Option<(ChunkserverId, SocketAddr)> {
+        let table = self.table.read();
+        let route = table.copysets.get(&copyset)?;
+        table.target_in(route, &[]).filter(|(server, _)| table.trusts(route, *server))
+    }
+
+    /// See [`Table::trusts`].
+    pub(crate) fn trusts(&self, copyset: CopysetId, server: ChunkserverId) -> bool {
+        let table = self.table.read();
+        table.copysets.get(&copyset).is_some_and(|route| table.trusts(route, server))
+    }
+
+    /// The tick of a request that is sent after this call.
+    pub(crate) fn now(&self) -> Tick {
+        Tick(self.clock.load(Ordering::SeqCst))
+    }
+
+    fn tick(&self) -> Tick {
+        Tick(self.clock.fetch_add(1, Ordering::SeqCst) + 1)
+    }
+
+    /// For a client that has learned of another's changes. Each leader must prove itself again.
+    pub(crate) fn distrust_leaders(&self) {
+        let mut table = self.table.write();
+        table.distrusted_at = self.tick();
+    }
+
+    /// Notes the position in the answer to a change or a confirmed read that was `sent` then.
+    /// Takes no write lock if nothing changes.
+    pub(crate) fn note_proof(&self, copyset: CopysetId, position: LogPosition, sent: Tick) {
+        let leadership = Leadership { term: position.term, replica: position.node };
+        let known = self.table.read().copysets.get(&copyset).and_then(|route| route.proof);
+        if known.is_some_and(|it| it.leadership == leadership && it.complete_at >= sent) {
+            return;
+        }
+
+        let mut table = self.table.write();
+        let first = || Proof { leadership, complete_at: sent, disputed_at: self.tick() };
+        let route = table.copysets.entry(copyset).or_default();
+        let proof = route.proof.get_or_insert_with(first);
+        proof.complete_at = proof.complete_at.max(sent);
+        if proof.leadership != leadership {
+            // An older term in an answer that cannot be late comes from the survivor of a salvage.
+            if leadership > proof.leadership || sent >= proof.disputed_at {
+                proof.leadership = leadership;
+            }
+            proof.disputed_at = self.tick();
+        }
     }
 
     /// See [`Table::local_replica`].

@@ -138,6 +138,8 @@ impl ClusterClient {
         let key = network.mds.unlock(opened.key).await?.map(|it| it.key);
         let lease = Lease { network, snapshot: opened.snapshot, reader };
         let session = self.data_path(opened.on_unavailable, opened.layers);
+        // A sealed snapshot still gets blocks from a flatten, and then lacks its layer.
+        session.routes.distrust_leaders();
         let session = Arc::new(Session { key, ..session });
         let _renewing = Arc::new(RenewalTask::start(&session, lease.clone().renew(opened.lease)));
         self.learn_routes(copysets_of(&session.layers).collect()).await;

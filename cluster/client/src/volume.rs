@@ -426,9 +426,15 @@ impl<N: Network> Session<N> {
             own => own,
         };
         let command = ChunkCommand { copyset, chunk, op, range, fence, view };
-        let grant_request = self.grant_request(span, progress.aim);
+        let sent = self.routes.now();
+        let must_confirm = !op.modifies()
+            && copyset != CopysetId::WORKERS
+            && (self.must_see_others(op, progress.aim) || !self.routes.trusts(copyset, server));
+        let grant_request =
+            if must_confirm { None } else { self.grant_request(span, progress.aim) };
+        let mode = if must_confirm { ReadMode::ConfirmedLeader } else { ReadMode::Leader };
         let terms = RequestTerms {
-            mode: grant_request.as_ref().map_or(ReadMode::Leader, |request| request.mode),
+            mode: grant_request.as_ref().map_or(mode, |request| request.mode),
             ended: self.ended.filter(|_| attempt.is_some()),
             priority: if op.modifies() { progress.priority } else { SpacePriority::Guest },
         };
@@ -447,6 +453,11 @@ impl<N: Network> Session<N> {
         let outcome = self.heed(span, server, outcome, grant_request.as_ref());
         if let Ok(answer) = &outcome {
             progress.index = answer.replication.map(|replication| replication.answered.index);
+            if let (Ok(_), Some(replication)) = (&answer.result, answer.replication)
+                && (must_confirm || op.modifies())
+            {
+                self.routes.note_proof(copyset, replication.answered, sent);
+            }
         }
 
         let judgement = judge(op, outcome);
@@ -460,6 +471,19 @@ impl<N: Network> Session<N> {
             progress.abandoned = Some(fence.seq);
         }
         judgement.step
+    }
+
+    /// Whether a read must see what others have just done. Nothing tells this client of that, so
+    /// it can rely on no lease.
+    fn must_see_others(&self, op: ChunkOp, aim: ChunkView) -> bool {
+        match aim {
+            // A file server's status proves its session, on which its mounts' caches rest.
+            ChunkView::Session { .. } => {
+                !self.eras.has_session()
+                    || (op == ChunkOp::Status && self.writers == Writers::Lender)
+            }
+            ChunkView::Anybody(view) => !view.snapshot,
+        }
     }
 
     /// Learns from the answer of a presumed leader, unless that is banned by now.

@@ -58,6 +58,10 @@ impl VolumeClient {
             opened.epoch,
             opened.era,
         );
+        if !opened.layers.is_empty() {
+            // A flatten may have filled one of them.
+            session.routes.distrust_leaders();
+        }
         let key = opened.key.as_ref().map(|it| it.key.clone());
         let parent = cluster.parent_cache().of(opened.history, opened.volume, &opened.layers);
         let OpenedSession { read_only, ended, zero_gaps, .. } = *opened;

@@ -7,6 +7,7 @@ use crate::client::ClusterClient;
 use crate::fencing::NotFenced;
 use crate::lease_renewal::{RenewalTask, renewal_period};
 use crate::mds_types::{MetaError, OpenedSession, SessionOptions};
+use crate::route::Tick;
 use crate::span::Span;
 use crate::unsynced_changes::Change;
 use crate::volume_client::VolumeClient;
@@ -281,8 +282,13 @@ impl VolumeWriter {
             let (segment, position) = segment_of(chunk);
             let copysets = self.segments.lock().get(&segment).and_then(|it| it.get().cloned());
             if let Some(&copyset) = copysets.as_ref().and_then(|it| it.get(position as usize)) {
-                let mut unsynced = self.client.session.unsynced.lock();
-                unsynced.note_lent(copyset, Change { chunk, range }, logged.get(at).copied());
+                let session = &self.client.session;
+                let logged = logged.get(at).copied();
+                session.unsynced.lock().note_lent(copyset, Change { chunk, range }, logged);
+                if let Some(logged) = logged {
+                    // Nobody knows when the mount has sent it.
+                    session.routes.note_proof(copyset, logged.answered, Tick::default());
+                }
             }
         }
     }

@@ -15,6 +15,9 @@ pub trait Chunkservers {
     /// Accepts no further answer from these.
     fn ban(&self, chunkservers: &[u32]);
 
+    /// Later reads must see all that was written before this call, also under a newer leader.
+    fn distrust_leaders(&self);
+
     /// Returns exactly the bytes of the span. `Fenced` if the epoch is over.
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>>;
 

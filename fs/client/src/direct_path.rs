@@ -86,6 +86,8 @@ pub(crate) struct DirectPath {
     pub(crate) transfers: Vec<Transfer>,
     /// Chunkservers that it must ban before that.
     pub(crate) bans: Vec<u32>,
+    /// Extents have come, whose data a deposed leader may lack (`no_stale_read`).
+    pub(crate) has_new_extents: bool,
     is_enabled: bool,
     /// Counts the connections, so that a late transfer of an earlier one is ignored.
     connection: u64,
@@ -235,6 +237,7 @@ impl DirectPath {
             Some(read) => self.transfer(number, TransferKind::Read(read)),
             None => self.unsent.push_back(number),
         }
+        self.has_new_extents = true;
         self.extents.insert(ino, list);
         self.send(cx);
     }

@@ -97,6 +97,9 @@ impl<K: Kernel> EventLoop<K> {
             let client = &mut self.client;
             if let Some(chunkservers) = chunkservers {
                 chunkservers.ban(&std::mem::take(&mut client.direct_path.bans));
+                if std::mem::take(&mut client.direct_path.has_new_extents) {
+                    chunkservers.distrust_leaders();
+                }
                 transfers
                     .extend(client.direct_path.transfers.drain(..).map(|it| it.run(chunkservers)));
             }

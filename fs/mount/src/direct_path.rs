@@ -22,6 +22,10 @@ impl Chunkservers for Cluster {
         self.0.ban(chunkservers);
     }
 
+    fn distrust_leaders(&self) {
+        self.0.distrust_leaders();
+    }
+
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>> {
         Box::pin(async move {
             let range = ByteRange::new(span.address, span.length);

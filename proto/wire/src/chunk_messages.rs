@@ -9,7 +9,8 @@
 //! [`RequestTerms`] are never logged. From version 3 on, 32 bytes of them may follow a request:
 //! mode u64 (0: leader, 1: asks for a grant, 2: follower) | chunkserver or needed index u64 | first
 //! and last ended epoch u64 (0: none). From version 4 on, two more bits of the flags have the
-//! priority for space: 0 guest, 4 background, 8 reserve, 12 discard.
+//! priority for space: 0 guest, 4 background, 8 reserve, 12 discard. On a connection of level 8,
+//! the mode may also be 3: the confirmed leader.
 //!
 //! Reply, 8 bytes: version u8 | 0 u8 | fault u16 (0: done) | leader hint u32 (0: none). From
 //! version 3 on, 32 more may follow: term u64 | node u64 | index u64 | synced index u64. Or 8 with
@@ -224,6 +225,9 @@ pub enum ReadMode {
     /// The leader.
     #[default]
     Leader,
+    /// The leader, once a majority has accepted it after the request has arrived. No clock takes
+    /// part in that. The reply tells its position in the log.
+    ConfirmedLeader,
     /// The leader, which is asked for a grant to read from the replica on this chunkserver.
     AskGrant(ChunkserverId),
     /// Any voter that has applied the log up to this index.
@@ -268,7 +272,8 @@ pub fn request_meta(command: &ChunkCommand, terms: RequestTerms, level: Level) -
     }
 
     let [mode, argument] = match terms.mode {
-        ReadMode::Leader => [0, 0],
+        ReadMode::ConfirmedLeader if level >= Level::READ_POSITIONS => [3, 0],
+        ReadMode::Leader | ReadMode::ConfirmedLeader => [0, 0],
         ReadMode::AskGrant(server) => [1, server.get().into()],
         ReadMode::Follower { needed } => [2, needed],
     };
@@ -305,6 +310,7 @@ pub fn decode_request_with(meta: &[u8]) -> Result<(ChunkCommand, RequestTerms), 
         (0, Ok(0)) => ReadMode::Leader,
         (1, Ok(server)) => ReadMode::AskGrant(ChunkserverId::new(server)),
         (2, _) => ReadMode::Follower { needed: argument },
+        (3, Ok(0)) => ReadMode::ConfirmedLeader,
         _ => return Err(DecodeError::Field { field: "read mode", value: mode }),
     };
     let ended =
@@ -320,7 +326,7 @@ pub struct Reply {
     /// The leader of the copyset, as far as this replica knows. Never id 0, which the metadata
     /// server does not assign.
     pub leader_hint: Option<ChunkserverId>,
-    /// The evidence for a salvage. Left out for reads, and by older builds.
+    /// The evidence for a salvage. Left out for unconfirmed reads, and by older builds.
     pub replication: Option<Replication>,
     /// The leader's applied index, if it gives the grant that a read has asked for.
     pub grant: Option<u64>,

@@ -39,6 +39,8 @@ pub enum Version {
     /// Chunk requests say for whom they take space. There are requests to shards, and other
     /// carriers than TCP.
     V8 = 8,
+    /// A read may ask the leader to confirm its leadership first.
+    V9 = 9,
 }
 
 /// The version that belongs to a level.
@@ -86,19 +88,19 @@ mod tests {
 
     #[test]
     fn golden_preface() {
-        assert_eq!(preface(), *b"SPLW\x01\x00\x08\x00");
+        assert_eq!(preface(), *b"SPLW\x01\x00\x09\x00");
     }
 
     #[test]
     fn the_highest_common_version_wins_and_none_is_refused() {
-        let newest = Version::V8 as u16;
+        let newest = Version::V9 as u16;
         assert_eq!(choose(preface()).expect("own"), newest);
         assert_eq!(choose(preface_of(1, 900)).expect("newer peer"), newest);
-        assert_eq!(level_of(newest), Level::SPACE);
-        assert_eq!(choose(preface_of(1, 7)).expect("previous build"), 7);
+        assert_eq!(level_of(newest), Level::READ_POSITIONS);
+        assert_eq!(choose(preface_of(1, 8)).expect("previous build"), 8);
         assert_eq!(choose(preface_of(1, 1)).expect("older peer"), 1);
-        let text = choose(preface_of(9, 10)).expect_err("too new").to_string();
-        assert!(text.contains("9 to 10"), "{text}");
+        let text = choose(preface_of(10, 11)).expect_err("too new").to_string();
+        assert!(text.contains("10 to 11"), "{text}");
         assert!(choose(preface_of(0, 0)).is_err());
         assert!(choose(preface_of(2, 1)).is_err());
         assert!(matches!(choose(*b"GET / HT"), Err(WireError::NotSpline { .. })));

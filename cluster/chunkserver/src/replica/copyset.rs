@@ -203,6 +203,9 @@ impl Copyset {
             // Repair and scrub wait until this replica has caught up.
             self.group.commit_held();
         }
+        if terms.mode == ReadMode::ConfirmedLeader {
+            Box::pin(self.group.confirm_leadership()).await.map_err(fault_of)?;
+        }
 
         let outcome = match command.op {
             ChunkOp::Read if let ReadMode::Follower { needed } = terms.mode => {

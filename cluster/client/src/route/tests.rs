@@ -94,3 +94,34 @@ fn a_local_replica_is_avoided_longer_with_each_silence_until_it_answers_again() 
     assert_eq!((&times[..3], times[10]), (&[20, 40, 80][..], 10_000));
     assert_eq!(silence(ANSWERS_TO_RECOVER), 20);
 }
+
+/// Notes an answer of a server in a term, and returns the servers whose leases count afterwards.
+fn prove(routes: &Routes, server: u32, term: u64, sent: Tick) -> Vec<u32> {
+    let node = ReplicaId::new(id(server), 9).get();
+    routes.note_proof(SET, LogPosition { term, node, index: 1 }, sent);
+    (1..=3).filter(|server| routes.trusts(SET, id(*server))).collect()
+}
+
+#[test]
+fn a_late_answer_does_not_bring_a_deposed_leader_back() {
+    let routes = Routes::default();
+    assert_eq!(prove(&routes, 1, 5, routes.now()), [1]);
+    let before_the_pause = routes.now();
+    assert_eq!(prove(&routes, 2, 6, before_the_pause), [2]);
+    assert_eq!(prove(&routes, 1, 5, before_the_pause), [2]);
+    assert_eq!(prove(&routes, 3, 4, routes.now()), [3], "it has survived a salvage");
+}
+
+#[test]
+fn after_foreign_changes_only_a_later_request_proves_a_leader() {
+    let routes = Routes::default();
+    routes.apply(update(&[1, 2, 3], Some(1)));
+    assert!(routes.trusted_target(SET).is_some());
+
+    let earlier = routes.now();
+    routes.distrust_leaders();
+    assert_eq!(routes.trusted_target(SET), None);
+    assert_eq!(prove(&routes, 1, 5, earlier), [0; 0]);
+    assert_eq!(prove(&routes, 1, 5, routes.now()), [1]);
+    assert!(routes.trusted_target(SET).is_some());
+}

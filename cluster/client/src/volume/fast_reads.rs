@@ -178,7 +178,10 @@ impl FastReads {
             return Some((Recipient::Follower(local), address, terms));
         }
 
-        let (server, address) = session.routes.target(span.copyset, &[])?;
+        if session.must_see_others(span.op, aim) {
+            return None;
+        }
+        let (server, address) = session.routes.trusted_target(span.copyset)?;
         let grant_request = session.grant_request(span, aim);
         let terms = RequestTerms {
             mode: grant_request.as_ref().map_or(ReadMode::Leader, |request| request.mode),

@@ -7,7 +7,7 @@ use crate::mds_types::{MetaError, OpenedSession, RouteUpdate};
 use crate::retry::Outcome;
 use crate::simulated::{answer, data_path};
 use spline_types::lock::Mutex;
-use spline_types::{ChunkId, ChunkRange, Extent, SegmentIndex};
+use spline_types::{ChunkId, ChunkRange, Extent, LogPosition, Replication, SegmentIndex};
 use spline_wire::CallError;
 use spline_wire::chunk_messages::encode_extents;
 use std::collections::{HashMap, HashSet};
@@ -19,6 +19,8 @@ const SET: CopysetId = CopysetId::new(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Behaviour {
     Serves,
+    /// Serves, and tells its term.
+    Leads(u64),
     /// Answers a status.
     Tells,
     /// Takes it and never answers.
@@ -35,6 +37,7 @@ pub(crate) struct Scripted {
     /// Overrides `does` for the first attempts, in order.
     first: Mutex<Vec<Behaviour>>,
     seen: Mutex<Vec<(u32, FenceTag)>>,
+    modes: Mutex<Vec<ReadMode>>,
     mds_is_down: AtomicBool,
     /// Chunkserver 1 is banned once so many attempts were sent.
     bans_first_after: Mutex<Option<usize>>,
@@ -54,13 +57,14 @@ impl Network for Scripted {
         &self,
         to: SocketAddr,
         command: &ChunkCommand,
-        _: RequestTerms,
+        terms: RequestTerms,
         _: Vec<Bytes>,
         deadline: Instant,
     ) -> Outcome {
         let server = u32::from(to.port());
         self.seen.lock().push((server, command.fence));
         self.asked.lock().push(command.copyset);
+        self.modes.lock().push(terms.mode);
 
         if self.silent.lock().contains(&command.copyset) {
             return Ok(answer(Err(NOT_LEADER)));
@@ -73,6 +77,11 @@ impl Network for Scripted {
         let does = first.unwrap_or_else(|| self.does.lock()[&server]);
         match does {
             Behaviour::Serves => Ok(answer(Ok(Bytes::new()))),
+            Behaviour::Leads(term) => {
+                let answered = LogPosition { term, node: server.into(), index: 1 };
+                let replication = Some(Replication { answered, synced: 0 });
+                Ok(Answer { replication, ..answer(Ok(Bytes::new())) })
+            }
             Behaviour::Tells => {
                 let extent =
                     Extent { length: command.range.length().into(), hole: true, zero: true };
@@ -156,6 +165,48 @@ impl Session<Scripted> {
 /// Lets spawned work run until it waits.
 async fn settle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+/// Whether a request has asked its server to confirm its leadership.
+async fn confirms(session: &Session<Scripted>, op: ChunkOp, aim: ChunkView) -> bool {
+    session.call(span(op), aim, Vec::new(), None).await.expect("is answered");
+    session.network.modes.lock().last() == Some(&ReadMode::ConfirmedLeader)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_relies_on_no_lease_of_a_leader_that_a_write_has_passed_by() {
+    let does = [Behaviour::Stalls, Behaviour::Leads(2), Behaviour::Stalls];
+    let session = session(OnUnavailable::Wait, does);
+    write(&session).await.expect("is written");
+    assert!(!confirms(&session, ChunkOp::Read, ChunkView::CLONE).await);
+
+    // As after the late answer to a read from before the pause.
+    session.routes.note_leader(SET, ChunkserverId::new(1));
+    session.script(1, Behaviour::Serves);
+    assert!(confirms(&session, ChunkOp::Read, ChunkView::CLONE).await);
+    assert!(confirms(&session, ChunkOp::Status, ChunkView::CLONE).await);
+
+    session.script(1, Behaviour::Leads(3));
+    assert!(confirms(&session, ChunkOp::Read, ChunkView::CLONE).await);
+    assert!(!confirms(&session, ChunkOp::Read, ChunkView::CLONE).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_that_must_see_the_changes_of_others_relies_on_no_lease() {
+    let open = |epoch| {
+        let does = Mutex::new([(1, Behaviour::Leads(1))].into());
+        let network = Arc::new(Scripted { does, ..Scripted::default() });
+        let path = data_path(network, OnUnavailable::Wait, &[]);
+        path.of(VolumeId::new(1), Epoch::new(epoch), Era::FIRST)
+    };
+    let waiter = open(0);
+    let file_server = Session { writers: Writers::Lender, ..open(1) };
+    for _ in 0..2 {
+        assert!(confirms(&waiter, ChunkOp::Read, ChunkView::CLONE).await);
+        assert!(confirms(&file_server, ChunkOp::Status, ChunkView::CLONE).await);
+        assert!(confirms(&file_server, ChunkOp::Bitmap, ChunkView::BITMAP).await);
+        assert!(!confirms(&file_server, ChunkOp::Read, ChunkView::CLONE).await);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -89,15 +89,40 @@ impl Group {
     /// # Errors
     /// `NotLeader` if this replica does not lead or reaches no majority.
     pub async fn read_lease(&self) -> Result<ReadLease, ProposeError> {
+        self.lease_or_round(|| self.held_read_lease()).await
+    }
+
+    /// Returns once a majority has accepted this leader after the call. Unlike a lease, that also
+    /// holds if the clock has left out a pause, as that of a virtual machine does.
+    ///
+    /// # Errors
+    /// As [`Group::read_lease`].
+    pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         let member = &self.member;
-        if let Some(lease) = self.held_read_lease() {
+        let called = Moment::now();
+        let confirmed = || {
+            let leader = held_lease(member)?;
+            let heard = member.quorum_heard(&member.raft.borrow_watched())?;
+            let is_confirmed = heard > called && held_lease(member) == Some(leader);
+            is_confirmed.then_some(ReadLease { leased: None })
+        };
+        self.lease_or_round(confirmed).await.map(drop)
+    }
+
+    /// Makes a round unless `held` gives a lease, which it may do after the round of another call.
+    async fn lease_or_round(
+        &self,
+        held: impl Fn() -> Option<ReadLease>,
+    ) -> Result<ReadLease, ProposeError> {
+        let member = &self.member;
+        if let Some(lease) = held() {
             return Ok(lease);
         }
         self.require_leader()?;
 
         let begun = Moment::now();
         let mut failed = member.round.lock().await;
-        if let Some(lease) = self.held_read_lease() {
+        if let Some(lease) = held() {
             return Ok(lease);
         }
         self.require_leader()?;

@@ -45,6 +45,17 @@ fn an_era_needs_version_2_whatever_level_is_known() {
 }
 
 #[test]
+fn only_a_peer_of_level_8_is_asked_to_confirm_its_leadership() {
+    let terms = RequestTerms { mode: ReadMode::ConfirmedLeader, ..Default::default() };
+    let meta = encode_request_with(&command(), terms, Level::READ_POSITIONS);
+    assert_eq!(meta[REQUEST_BYTES..], *[3_u64, 0, 0, 0].map(u64::to_le_bytes).as_flattened());
+    assert_eq!(decode_request_with(&meta), Ok((command(), terms)));
+
+    let older = encode_request_with(&command(), terms, Level::SPACE);
+    assert_eq!(decode_request_with(&older), Ok((command(), RequestTerms::default())));
+}
+
+#[test]
 fn golden_terms_and_grant() {
     let ended = Some(EndedSessions { first: Epoch::new(3), last: Epoch::new(4) });
     let plain = encode_request(&command(), Level::SALVAGE);
@@ -60,8 +71,8 @@ fn golden_terms_and_grant() {
         assert_eq!(encode_request_with(&command(), terms, Level::POOLS).len(), REQUEST_BYTES);
 
         assert_eq!(decode_request_with(&golden[..95]), Err(DecodeError::Length(95)));
-        golden[REQUEST_BYTES] = 3;
-        let unknown = DecodeError::Field { field: "read mode", value: 3 };
+        golden[REQUEST_BYTES] = 4;
+        let unknown = DecodeError::Field { field: "read mode", value: 4 };
         assert_eq!(decode_request_with(&golden), Err(unknown));
     }
     assert_eq!(encode_request_with(&command(), RequestTerms::default(), Level::SALVAGE), plain);

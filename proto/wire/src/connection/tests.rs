@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpListener;
 
-const NEWEST: u16 = Version::V8 as u16;
+const NEWEST: u16 = Version::V9 as u16;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()

@@ -55,6 +55,10 @@ impl Chunkservers for Suspendable {
         self.real.ban(chunkservers);
     }
 
+    fn distrust_leaders(&self) {
+        self.real.distrust_leaders();
+    }
+
     fn read(&self, epoch: Epoch, span: Span) -> LocalBoxFuture<'_, Result<Bytes, Fault>> {
         self.interrupt("fault.suspended_in_read", self.real.read(epoch, span))
     }

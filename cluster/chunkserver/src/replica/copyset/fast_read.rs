@@ -58,6 +58,7 @@ impl FastRead {
             ReadMode::Follower { needed } => copyset
                 .begin_as_follower(&command, needed)
                 .map(|installs| Right::Follower { installs }),
+            ReadMode::ConfirmedLeader => None,
             ReadMode::Leader | ReadMode::AskGrant(_) => {
                 let lease = copyset.group.held_read_lease();
                 let is_ready = |_: &_| matches!(copyset.before_read(&command), Ok(None));
