@@ -18,6 +18,30 @@ impl Ino {
     /// From here on, numbers stand for a `.snapshots` or for what lies below one.
     pub const FIRST_OF_SNAPSHOTS: Self = Self(1 << 63);
 
+    /// Such a number is 1 | tag of the snapshot (22 bits) | depth | the inode's own number.
+    pub const OWN_BITS: u32 = 37;
+    /// The bits of that depth.
+    pub const DEPTH_BITS: u32 = 4;
+    /// A double holds each number of so many bits exactly.
+    const SHOWN_BITS: u32 = f64::MANTISSA_DIGITS;
+
+    /// The number that programs see. Many of them keep it in a double, so one of `.snapshots`
+    /// becomes 1 | depth | 48 bits, which the inode fills from the right and the tag from the left.
+    ///
+    /// The tag is reversed, so the bits in which the snapshots of a file system differ lie farthest
+    /// from those that its inodes use. Two numbers can be equal only if their tags are equal modulo
+    /// 2^n and an inode's own number has more than 47 - n bits.
+    pub const fn shown(self) -> u64 {
+        const MIXED_BITS: u32 = Ino::SHOWN_BITS - 1 - Ino::DEPTH_BITS;
+        let Some(bits) = self.0.checked_sub(Self::FIRST_OF_SNAPSHOTS.0) else { return self.0 };
+
+        let own = bits % (1 << Self::OWN_BITS);
+        let depth = (bits >> Self::OWN_BITS) % (1 << Self::DEPTH_BITS);
+        let tag = bits >> (Self::OWN_BITS + Self::DEPTH_BITS);
+        let reversed_tag = tag.reverse_bits() >> (u64::BITS - MIXED_BITS);
+        (1 << (Self::SHOWN_BITS - 1)) | (depth << MIXED_BITS) | (reversed_tag ^ own)
+    }
+
     /// Whether it is such a number. Those inodes can not be changed.
     pub const fn is_of_snapshots(self) -> bool {
         self.0 >= Self::FIRST_OF_SNAPSHOTS.0

@@ -174,7 +174,7 @@ fn put_attributes(out: &mut &mut [u8], attributes: &Attributes) {
     // Programs size their buffers by it, also in each `opendir`.
     let best_io = if mode.is(FileType::Regular) { IO_BYTES_MAX as u32 } else { BLOCK_BYTES as u32 };
 
-    put_u64s(out, [ino.0, size, blocks.saturating_mul(BLOCK_BYTES / SECTOR_BYTES)]);
+    put_u64s(out, [ino.shown(), size, blocks.saturating_mul(BLOCK_BYTES / SECTOR_BYTES)]);
     put_u64s(out, times.map(|time| time.seconds.cast_unsigned()));
     put_u32s(out, times.map(|time| time.nanoseconds));
     put_u32s(out, [mode.0, links, owner.uid, owner.gid, device, best_io, 0]);
@@ -201,7 +201,7 @@ fn put_listing(out: &mut &mut [u8], entries: &[Listed], generation: u32, room: u
 
         let file_type = found.attributes.mode.0 >> Mode::PERMISSIONS.count_ones();
         put_entry(out, found, generation);
-        put_u64s(out, [found.attributes.ino.0, *position]);
+        put_u64s(out, [found.attributes.ino.shown(), *position]);
         put_u32s(out, [name.len() as u32, file_type]);
         out.put_slice(name);
         out.put_bytes(0, listed_bytes(name) - DIRENTPLUS_BYTES - name.len());

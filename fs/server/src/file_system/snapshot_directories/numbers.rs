@@ -1,13 +1,13 @@
 //! The inode numbers of `.snapshots` and of all below it. Pure.
 //!
 //! A number is 1 | tag (22 bits) | depth (4) | inode (37). Kernels and NFS clients keep numbers
-//! across restarts and upgrades of servers, so this layout must stay.
+//! across restarts and upgrades of servers, so this layout must stay. Programs see [`Ino::shown`].
 
 use spline_files::{Attributes, FileType, Ino};
 use spline_types::Era;
 
-const INO_BITS: u32 = 37;
-const DEPTH_BITS: u32 = 4;
+const INO_BITS: u32 = Ino::OWN_BITS;
+const DEPTH_BITS: u32 = Ino::DEPTH_BITS;
 /// That of all deeper directories too, and of all other inodes.
 const DEPTH_MAX: u64 = (1 << DEPTH_BITS) - 1;
 /// So many eras in a row have different tags. A restore of the metadata skips a multiple of 2^20
@@ -106,6 +106,25 @@ mod tests {
             assert_eq!((node.number(), Node::of(Ino(number))), (Some(Ino(number)), Some(node)));
         }
         assert_eq!((Node::Index(Ino(1 << INO_BITS)).number(), Node::of(Ino::ROOT)), (None, None));
+    }
+
+    #[test]
+    fn shown_numbers_are_golden_distinct_and_fit_into_a_double() {
+        assert_eq!(Ino(0x10001).shown(), 0x10001);
+        assert_eq!(Ino(0x8000_07e0_0001_0001).shown(), 0x001f_c000_0001_0001);
+
+        let own = Vec::from_iter((0..INO_BITS).map(|bit| Ino(1 << bit)));
+        let mut nodes = Vec::from_iter(own.iter().copied().map(Node::Index));
+        for tag in (1..1000).chain([(1 << 20) + 1022]).map(|it| Tag::of(Era::new(it))) {
+            for depth in [0, 1, DEPTH_MAX] {
+                nodes.extend(own.iter().map(|&ino| Node::Old(OldInode { tag, depth, ino })));
+            }
+        }
+
+        let numbers = nodes.iter().filter_map(|node| node.number()).chain(own.iter().copied());
+        let shown = std::collections::BTreeSet::from_iter(numbers.map(Ino::shown));
+        assert_eq!(shown.len(), nodes.len() + own.len());
+        assert!(shown.last() < Some(&(1 << 53)));
     }
 
     #[test]

@@ -29,6 +29,8 @@ nobody ls -l home/docs/.snapshots
 nobody cp home/docs/.snapshots/monday/file home/docs/
 seq 100000 | cmp home/docs/file
 nobody diff -r home/.snapshots/monday/docs home/docs/.snapshots/monday
+find home/.snapshots/ home/docs/.snapshots/ -printf '%i\\n' | awk '$1 >= 2^53 { exit 1 }'
+stat -c %i home/.snapshots/monday/docs/file | awk '$1 >= 2^53 { exit 1 }'
 nobody flock home/docs/.snapshots/monday/file true
 
 fails 'Permission denied' nobody cat home/.snapshots/monday/secret
