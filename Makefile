@@ -364,6 +364,7 @@ install: paths
 	install -d "$(DESTDIR)$(PREFIX)/sbin"
 	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.spline"
 	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline"
+	ln -sfn ../bin/spline-mount "$(DESTDIR)$(PREFIX)/sbin/mount.fuseblk.spline"
 	for unit in $(UNITS); do \
 		sed 's,/usr/,$(PREFIX)/,' systemd/$$unit >"$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit" || exit 1; \
 	done
@@ -398,7 +399,8 @@ uninstall: paths
 		$(foreach unit,$(UNITS),"$(DESTDIR)$(PREFIX)/lib/systemd/system/$(unit)") \
 		"$(DESTDIR)$(PREFIX)/lib/sysusers.d/spline.conf" "$(DESTDIR)$(PREFIX)/lib/tmpfiles.d/spline.conf" \
 		"$(DESTDIR)/etc/needrestart/conf.d/spline.conf" \
-		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline" "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline"
+		"$(DESTDIR)$(PREFIX)/lib/udev/rules.d/60-spline.rules" "$(DESTDIR)$(PREFIX)/sbin/mount.spline" "$(DESTDIR)$(PREFIX)/sbin/mount.fuse.spline" \
+		"$(DESTDIR)$(PREFIX)/sbin/mount.fuseblk.spline"
 	share="$(DESTDIR)$(PREFIX)/share"; rm -f "$$share"/man/man1/spline.1 "$$share"/man/man1/spline-*.1 "$$share"/man/man8/spline-*.8; \
 	for name in $(BINARIES); do \
 		rm -f "$$share/bash-completion/completions/$$name" "$$share/zsh/site-functions/_$$name" \

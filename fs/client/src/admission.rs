@@ -6,7 +6,7 @@ use crate::handles::{Handle, Sharing};
 use crate::kernel::{Call, Caller, HandleId, Reply, WaitFor};
 use crate::pages::{Opening, Pages};
 use crate::recent_reads::Access;
-use crate::slots::{Operation, Purpose};
+use crate::slots::{CallSlot, Operation, Purpose};
 use crate::state::State;
 use crate::zeroed_tails::ZeroedTails;
 use bytes::Bytes;
@@ -137,9 +137,19 @@ impl Admission<'_> {
             Query::XattrNames(ino) if lacks_xattrs(ino) => {
                 Ok(Verdict::Reply(Reply::Bytes(Bytes::new())))
             }
+            Query::Sync if handle.is_none() => self.sync_mount(),
             Query::Sync => Ok(ask_query(handle, Purpose::Flush, query)),
             _ => Ok(ask_query(handle, Purpose::Plain, query)),
         }
+    }
+
+    /// A mount without changes lets the host's `sync` pass, also while the cluster is away.
+    fn sync_mount(&mut self) -> Result<Verdict, Errno> {
+        self.state.slots.note_sync_of_mount(&mut self.state.records);
+        if self.state.slots.any(CallSlot::is_acknowledged) {
+            return Ok(ask_query(None, Purpose::Flush, Query::Sync));
+        }
+        self.state.unreported_error().map_or(Ok(Verdict::Reply(Reply::Done)), Err)
     }
 
     fn open(&mut self, caller: Caller, ino: Ino) -> Result<Verdict, Errno> {
@@ -157,6 +167,7 @@ impl Admission<'_> {
             handle: id,
             attributes: &leased.attributes,
             sharing: self.state.handles.sharing(ino),
+            may_read: caller.may_read(),
             may_map: caller.may_map(),
             is_size_known: true,
         };

@@ -2,12 +2,19 @@
 //! Pure.
 
 use crate::new_directories::NewDirectories;
-use spline_files::{Attributes, Ino, Link};
+use spline_files::{Answer, Attributes, Ino, Link};
 use spline_process::clock::Moment;
 use std::collections::HashMap;
+use std::time::Duration;
 
 /// Most inodes in the table. A full table is emptied.
 const INODES_MAX: usize = 100_000;
+
+/// How long the leases of an answer count, from its request. A tenth is left for clocks that differ
+/// in speed, and for the kernel's ticks.
+pub(crate) fn lease_of(answer: &Answer) -> Duration {
+    Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9
+}
 
 #[derive(Clone, Copy)]
 pub(crate) struct Leased {

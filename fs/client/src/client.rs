@@ -11,6 +11,7 @@ use crate::refreshes::{self, Refreshes};
 use crate::replies::Replies;
 use crate::slots::{CallSlot, Operation, Purpose, Request};
 use crate::state::State;
+use crate::watches::Watches;
 use crate::zeroed_tails::ZeroedTails;
 use spline_files::{
     Answer, Change, ChangeNumber, ChangeRequest, Errno, Hello, Ino, MountId, Origin, Query,
@@ -50,6 +51,7 @@ pub(crate) struct Client<K> {
     pub(crate) invalidations: Invalidations,
     pub(crate) direct_path: DirectPath,
     pub(crate) is_unmounted: bool,
+    pub(crate) watches: Watches,
     cache: Cache,
     pages: Pages,
     zeroed_tails: ZeroedTails,
@@ -64,6 +66,7 @@ impl<K: Kernel> Client<K> {
     pub(crate) fn new(kernel: K, state: State, direct_path: DirectPath, now: Moment) -> Self {
         let mut client = Self {
             kernel,
+            watches: Watches::new(&state.handles, now),
             state,
             outbox: Vec::new(),
             invalidations: Invalidations::default(),
@@ -100,21 +103,40 @@ impl<K: Kernel> Client<K> {
         Replies { state, cache, pages, zeroed_tails, refreshes, invalidations, kernel, now }
     }
 
+    fn with_pages(
+        &mut self,
+        now: Moment,
+        step: impl FnOnce(&mut Refreshes, &mut Watches, &mut refreshes::Context),
+    ) {
+        let Self { refreshes, watches, state, pages, invalidations, kernel, outbox, .. } = self;
+        let mut cx = refreshes::Context { state, pages, invalidations, kernel, outbox, now };
+        step(refreshes, watches, &mut cx);
+    }
+
     fn advance_refreshes(&mut self, now: Moment) {
-        let Self { refreshes, state, pages, invalidations, kernel, outbox, .. } = self;
-        refreshes.advance(&mut refreshes::Context {
-            state,
-            pages,
-            invalidations,
-            kernel,
-            outbox,
-            now,
-        });
+        self.with_pages(now, |refreshes, _, cx| refreshes.advance(cx));
+    }
+
+    /// Follows each event. Few need the time, so `now` is a function.
+    pub(crate) fn advance_watches(&mut self, now: impl Fn() -> Moment) {
+        for ino in self.pages.opened.drain(..) {
+            self.watches.note_open(ino, &self.cache, now());
+        }
+        if self.watches.has_work() && self.phase == Phase::Welcomed {
+            self.with_pages(now(), |_, watches, cx| watches.advance(cx));
+        }
+    }
+
+    /// Whether nothing may be left for a sync of the mount to wait for.
+    fn is_synchronous(&self) -> bool {
+        self.kernel.may_skip_syncs() && !self.state.slots.has_seen_sync_of_mount()
     }
 
     /// Whether a reply or a confirmation waits for the kernel.
     pub(crate) fn awaits_kernel(&self) -> bool {
-        self.invalidations.are_awaited() || self.refreshes.are_under_way()
+        self.invalidations.are_awaited()
+            || self.refreshes.are_under_way()
+            || self.watches.are_awaited()
     }
 
     fn with_direct_path<T>(
@@ -135,7 +157,7 @@ impl<K: Kernel> Client<K> {
     }
 
     pub(crate) fn take_call(&mut self, caller: Caller, call: Call, time: Time, now: Moment) {
-        let may_write_early = self.is_welcomed() && !self.is_space_low;
+        let may_write_early = self.is_welcomed() && !self.is_space_low && !self.is_synchronous();
         let is_invalidating = self.invalidations.are_under_way();
         let Self { state, cache, pages, zeroed_tails, .. } = self;
         let admission =
@@ -203,13 +225,15 @@ impl<K: Kernel> Client<K> {
         self.outbox.clear();
         self.direct_path.reset();
         self.refreshes = Refreshes::default();
+        self.watches.disconnect();
         self.invalidations.forget_confirmations();
     }
 
-    /// Fits the messages to the version of the server. Slots have only what each version knows,
-    /// except for unnamed files.
+    /// Fits the messages to the kernel, and to the version of the server. Slots have only what each
+    /// version knows, except for unnamed files.
     pub(crate) fn adapt_outbox(&mut self, is_older_server: bool) {
         let mut unknown = Vec::new();
+        let is_synchronous = self.is_synchronous();
         self.outbox.retain_mut(|message| {
             match message {
                 ToServer::Query { query, .. } if !is_older_server => {
@@ -225,6 +249,9 @@ impl<K: Kernel> Client<K> {
                     unknown.push(*number);
                     return false;
                 }
+                ToServer::Change(request) if is_synchronous => {
+                    request.is_synchronous |= !request.change.is_about_locks();
+                }
                 _ => {}
             }
             true
@@ -236,6 +263,9 @@ impl<K: Kernel> Client<K> {
 
     pub(crate) fn take_message(&mut self, message: ToMount, now: Moment) {
         match message {
+            ToMount::Answer(answer) if Watches::is_for_renewal(&answer) => {
+                self.with_pages(now, |_, watches, cx| watches.take_answer(&answer, cx));
+            }
             ToMount::Answer(answer) => {
                 self.take_answer(answer, now);
                 self.advance_refreshes(now);
@@ -317,11 +347,20 @@ impl<K: Kernel> Client<K> {
 
     fn invalidate(&mut self, id: u64, subjects: Vec<Subject>, now: Moment) {
         let mut has_names = false;
+        let mut open_files = Vec::new();
         for subject in subjects.into_iter().filter(|_| !self.is_unmounted) {
             match subject {
                 Subject::Inode(ino) => {
                     self.cache.remove(ino);
                     self.pages.invalidate_attributes(ino, &mut self.kernel);
+
+                    // If this mount changes the file too, each would wait for the other.
+                    let changes = |request: &Request| request.changed_file() == Some(ino);
+                    if self.watches.note_change(ino, &self.state.handles)
+                        && !self.state.slots.unanswered().any(changes)
+                    {
+                        open_files.push(ino);
+                    }
                 }
                 Subject::Name(link) => {
                     self.invalidations.begin(&mut self.kernel, Invalidation::Name(link));
@@ -330,8 +369,11 @@ impl<K: Kernel> Client<K> {
             }
         }
 
+        // A change of names changes no data.
         if has_names {
             self.invalidations.confirm_later(id, now);
+        } else if !open_files.is_empty() {
+            self.watches.confirm_later(id, open_files, now);
         } else {
             self.outbox.push(ToServer::Invalidated { id });
         }
@@ -349,6 +391,9 @@ impl<K: Kernel> Client<K> {
     /// Tries waiting locks again too, because only a request makes the server evict a dead holder.
     pub(crate) fn heartbeat(&mut self, now: Moment) {
         self.is_space_low = true;
+        if !self.is_unmounted {
+            self.with_pages(now, |_, watches, cx| watches.tick(cx));
+        }
         if self.phase != Phase::Disconnected {
             let open_files = self.state.handles.count() as u32;
             let waiting_locks = self.state.slots.parked().count() as u32;

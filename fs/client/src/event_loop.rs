@@ -10,6 +10,7 @@ use crate::locator::Locator;
 use crate::records::{Memory, MemoryError};
 use crate::slots::CallSlot;
 use crate::state::State;
+use crate::watches;
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use spline_files::ToMount;
@@ -18,7 +19,7 @@ use std::future::poll_fn;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Interval, MissedTickBehavior};
 
-const HEARTBEAT_PERIOD: Duration = Duration::from_millis(500);
+const HEARTBEAT_PERIOD: Duration = watches::TICK;
 /// After so long without a message, the metadata servers are asked for another server.
 const SUSPICIOUS_SILENCE: Duration = Duration::from_secs(1);
 /// After so long the connection is made anew, also to the same server.
@@ -63,7 +64,8 @@ pub async fn run(
 ) -> Result<End, ClientError> {
     let now = Moment::now();
     let direct_path = DirectPath::new(chunkservers.is_some());
-    let client = Client::new(kernel, State::load(memory, now)?, direct_path, now);
+    let mut client = Client::new(kernel, State::load(memory, now)?, direct_path, now);
+    client.watches.is_enabled = locator.target().snapshot.is_none();
     let (link, search, ending_since) = (None, None, None);
     let (heard_at, served_at) = (now, now);
     EventLoop { client, locator, settings, link, search, heard_at, served_at, ending_since }
@@ -142,6 +144,7 @@ impl<K: Kernel> EventLoop<K> {
 
     fn send(&mut self) {
         self.client.leave();
+        self.client.advance_watches(Moment::now);
         let Some(link) = self.link.as_ref().filter(|_| !self.client.outbox.is_empty()) else {
             return;
         };

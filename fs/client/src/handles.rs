@@ -102,6 +102,16 @@ impl Handles {
         self.all.keys().next_back().copied()
     }
 
+    /// An inode comes once for each of its handles.
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = Ino> {
+        self.by_inode.iter().map(|(ino, _)| *ino)
+    }
+
+    /// That of an early write which no `fsync` has reported.
+    pub(crate) fn unreported_error(&self) -> Option<Errno> {
+        self.all.values().filter(|it| it.value.has_failed_write).find_map(|it| it.value.error)
+    }
+
     pub(crate) fn of(&self, ino: Ino) -> impl Iterator<Item = &Handle> {
         let ids = self.by_inode.range((ino, HandleId(0))..=(ino, HandleId(u64::MAX)));
         ids.filter_map(|(_, id)| self.get(*id))

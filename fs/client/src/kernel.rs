@@ -27,11 +27,18 @@ coded! {
 }
 
 impl Caller {
+    const O_ACCMODE: u32 = 0o3;
+    const O_WRONLY: u32 = 0o1;
+    const O_RDWR: u32 = 0o2;
+
+    /// Whether its open allows reading.
+    pub(crate) fn may_read(self) -> bool {
+        self.argument & Self::O_ACCMODE != Self::O_WRONLY
+    }
+
     /// Whether its open allows a shared mapping that writes.
     pub(crate) fn may_map(self) -> bool {
-        const O_ACCMODE: u32 = 0o3;
-        const O_RDWR: u32 = 0o2;
-        self.argument & O_ACCMODE == O_RDWR
+        self.argument & Self::O_ACCMODE == Self::O_RDWR
     }
 
     /// Of a lookup, a query of attributes, a read or a write, if it is known.
@@ -58,7 +65,8 @@ coded! {
 coded! {
     /// What the kernel wants.
     pub enum Call {
-        /// Any but `Open`. Reads and syncs name their handle.
+        /// Any but `Open`. Reads and syncs name their handle. A sync without one is for the whole
+        /// mount.
         Query { handle: Option<HandleId>, query: Query } = 1,
         /// Any but those below. `ftruncate` and `fallocate` name their handle. `CreateUnnamed` also
         /// opens its file.
@@ -185,6 +193,12 @@ pub trait Kernel {
     /// Whether [`Invalidation::Size`] has an effect.
     fn can_raise_size(&self) -> bool {
         true
+    }
+
+    /// Whether `sync`, `syncfs` and `umount` may return without a call. Each change then waits for
+    /// its commit, until such a call has shown that they do not (`synced_is_durable`).
+    fn may_skip_syncs(&self) -> bool {
+        false
     }
 
     /// Begins an invalidation. They take effect in order.

@@ -7,6 +7,7 @@
 //! A call goes `event_loop` → `client` → `admission` (answers it from `cache` and `handles`, if it
 //! can) → `slots` → `direct_path` (takes large data to the `chunkservers`) → `link`. Its answer
 //! comes back through `replies`, or through `refreshes` if the kernel's `pages` need work first.
+//! `watches` keeps the pages of open files up to date without a call.
 //! `records` is the layout of the memory, and `state` what lies in it.
 
 #![forbid(unsafe_code)]
@@ -33,6 +34,7 @@ mod refreshes;
 mod replies;
 mod slots;
 mod state;
+mod watches;
 mod zeroed_tails;
 
 pub use admin::{Admin, AdminError};

@@ -139,6 +139,7 @@ pub(crate) struct Opening<'a> {
     pub(crate) attributes: &'a Attributes,
     /// With the new handle.
     pub(crate) sharing: Sharing,
+    pub(crate) may_read: bool,
     pub(crate) may_map: bool,
     /// No change can have come between the kernel's check of the permissions and these attributes.
     pub(crate) is_size_known: bool,
@@ -147,6 +148,8 @@ pub(crate) struct Opening<'a> {
 #[derive(Default)]
 pub(crate) struct Pages {
     files: HashMap<Ino, File>,
+    /// The files that were opened for reading since the client last took them.
+    pub(crate) opened: Vec<Ino>,
 }
 
 impl Pages {
@@ -159,7 +162,10 @@ impl Pages {
 
     /// Returns whether the kernel may keep its pages. If not, it drops them.
     pub(crate) fn open(&mut self, opening: Opening) -> bool {
-        let Opening { handle, attributes, sharing, may_map, is_size_known } = opening;
+        let Opening { handle, attributes, sharing, may_read, may_map, is_size_known } = opening;
+        if may_read && attributes.mode.is(FileType::Regular) {
+            self.opened.push(attributes.ino);
+        }
         let file = self.file(attributes, sharing);
         let keeps_pages = !file.is_stale && !file.is_distrusted && file.opener.is_none();
         file.opener = (!keeps_pages).then_some(handle);
@@ -411,6 +417,19 @@ impl Pages {
         let file = self.file(attributes, sharing);
         file.note_dropped();
         file.refreshed_at = invalidations.begin(kernel, Invalidation::Pages(attributes.ino));
+    }
+
+    /// As [`Self::drop_all`], if the file is known to need that.
+    pub(crate) fn drop_any(
+        &mut self,
+        ino: Ino,
+        invalidations: &mut Invalidations,
+        kernel: &mut dyn Kernel,
+    ) {
+        if let Some(file) = self.files.get_mut(&ino).filter(|it| it.may_have_pages) {
+            file.note_dropped();
+            file.refreshed_at = invalidations.begin(kernel, Invalidation::Pages(ino));
+        }
     }
 
     /// Gives the kernel the size of these attributes, if it may have a smaller one.

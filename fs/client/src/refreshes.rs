@@ -115,21 +115,39 @@ impl Refresh {
             }
         };
 
-        if cx.pages.is_stale(file.ino) {
-            if cx.is_reading(file.ino, last) {
-                return None;
-            }
-            let sharing = cx.state.handles.sharing(file.ino);
-            cx.pages.drop_all(&file, sharing, cx.invalidations, cx.kernel);
-        }
-        if cx.kernel.can_raise_size() && !cx.is_truncating(file.ino) {
-            cx.pages.raise_size(&file, cx.invalidations, cx.kernel);
-        }
-        Some(cx.await_kernel(cx.pages.refreshed_at(file.ino)))
+        cx.bring_up_to_date(&file, last).map(|position| cx.await_kernel(position))
     }
 }
 
 impl Context<'_> {
+    /// Drops old pages and raises the size. Returns the last invalidation for that; `None` while
+    /// the reads up to `last` are in the way.
+    pub(crate) fn bring_up_to_date(
+        &mut self,
+        file: &Attributes,
+        last: ChangeNumber,
+    ) -> Option<Position> {
+        if self.pages.is_stale(file.ino) {
+            if self.is_reading(file.ino, last) {
+                return None;
+            }
+            let sharing = self.state.handles.sharing(file.ino);
+            self.pages.drop_all(file, sharing, self.invalidations, self.kernel);
+        }
+        let may_grow = !self.is_truncating(file.ino) && !self.pages.has_shrunk(file);
+        if may_grow && self.kernel.can_raise_size() {
+            self.pages.raise_size(file, self.invalidations, self.kernel);
+        }
+        Some(self.pages.refreshed_at(file.ino))
+    }
+
+    /// Drops the pages of a file of which no news comes.
+    pub(crate) fn drop_unless_read(&mut self, ino: Ino) {
+        if !self.is_reading(ino, self.state.slots.last_unanswered()) {
+            self.pages.drop_any(ino, self.invalidations, self.kernel);
+        }
+    }
+
     fn ask_again(&mut self, number: ChangeNumber) -> Step {
         self.outbox.extend(self.state.slots.message(number, self.now));
         Step::AskedAgain

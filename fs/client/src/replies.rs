@@ -3,7 +3,7 @@
 //! Handles change first, then the answer is stored, then the kernel gets its reply. After a kill,
 //! the next client asks again, or finds the answer and replies again.
 
-use crate::cache::{Cache, Leased};
+use crate::cache::{Cache, Leased, lease_of};
 use crate::invalidations::{DROP_LIMIT, Invalidations};
 use crate::kernel::{Caller, Dentry, HandleId, Invalidation, Kernel, Listed, Reply};
 use crate::pages::{Cause, Delivery, Opening, Pages};
@@ -50,9 +50,7 @@ impl Replies<'_> {
             self.state.slots.get(ChangeNumber(answer.id)).filter(|it| it.answer.is_none())?;
         let request = slot.request.value.clone();
 
-        // A tenth is left for clocks that differ in speed, and for the kernel's ticks.
-        let lease = Duration::from_millis(answer.lease_milliseconds.into()) / 10 * 9;
-        let until = slot.sent_at.unwrap_or(self.now) + lease;
+        let until = slot.sent_at.unwrap_or(self.now) + lease_of(answer);
         self.update_caches(&request, answer, until);
         Some((request, until))
     }
@@ -345,7 +343,11 @@ impl Replies<'_> {
 
     /// Only `fsync` clears the error of a handle: the `close` may be that of a child process.
     fn reply_to_flush(&mut self, request: &Request, answer: &Answer) {
-        let (known, id) = (self.state.registration(), request.handle.unwrap_or_default());
+        let Some(id) = request.handle else {
+            let error = answer.result.as_ref().err().copied().or(self.state.unreported_error());
+            return self.kernel.reply(request.caller, error.map_or(Ok(Reply::Done), Err));
+        };
+        let known = self.state.registration();
         let is_sync = request.operation == Operation::Query(Query::Sync);
         let has_lost = is_sync && (known.is_loss_unreported || Some(id) <= known.last_before_loss);
 
@@ -433,6 +435,7 @@ impl Replies<'_> {
             handle: HandleId(request.caller.id),
             attributes: &inode.attributes,
             sharing: self.state.handles.sharing(inode.attributes.ino),
+            may_read: request.caller.may_read(),
             may_map: request.caller.may_map(),
             is_size_known: is_created || inode.has_lease,
         })

@@ -14,6 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A message is at most so much longer than the record of its request.
 const MESSAGE_OVERHEAD_BYTES: usize = 32;
+/// No call has this id. An interrupt of it records that the kernel passes syncs of the mount on.
+/// Release 0.3.0 removes that record, as it must: it refuses such a sync, and the kernel then sends
+/// no further one.
+const SYNC_MARK: u64 = 0;
 
 coded! {
     pub(crate) enum Operation {
@@ -154,6 +158,7 @@ pub(crate) struct Slots {
     early_writes: BTreeSet<(Ino, ChangeNumber)>,
     /// By the id of the call.
     lock_waits: BTreeMap<u64, LockWait>,
+    sync_mark: Option<Record>,
 }
 
 impl Slots {
@@ -171,10 +176,21 @@ impl Slots {
         for Stored { record, value: call } in records.take(RecordKind::Interrupt)? {
             match slots.lock_waits.get_mut(&call) {
                 Some(wait) => wait.interrupt = Some(record),
+                None if call == SYNC_MARK => slots.sync_mark = Some(record),
                 None => records.remove(record),
             }
         }
         Ok(slots)
+    }
+
+    pub(crate) fn note_sync_of_mount(&mut self, records: &mut Records) {
+        if self.sync_mark.is_none() {
+            self.sync_mark = Some(records.insert(RecordKind::Interrupt, SYNC_MARK).record);
+        }
+    }
+
+    pub(crate) fn has_seen_sync_of_mount(&self) -> bool {
+        self.sync_mark.is_some()
     }
 
     /// Another try of a lock replaces the one before.
@@ -306,6 +322,13 @@ impl Slots {
     pub(crate) fn parked(&self) -> impl Iterator<Item = &Request> {
         let slots = self.lock_waits.values().map(|wait| &self.all[&wait.number]);
         slots.filter(|slot| slot.is_parked()).map(|slot| &slot.request.value)
+    }
+
+    /// Whether a change has been waiting for its answer since then.
+    pub(crate) fn has_change_sent_by(&self, moment: Moment) -> bool {
+        self.unanswered.iter().map(|number| &self.all[number]).any(|slot| {
+            slot.request.value.change().is_some() && slot.sent_at.is_some_and(|at| at <= moment)
+        })
     }
 
     pub(crate) fn may_lock_directory(&self) -> bool {

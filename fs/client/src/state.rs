@@ -5,7 +5,7 @@ use crate::kernel::HandleId;
 use crate::records::{Memory, MemoryError, RecordKind, Records, Stored};
 use crate::slots::Slots;
 use spline_files::limits::{MESSAGE_BYTES_MAX, REQUEST_WEIGHT_MIN, WINDOW_BYTES};
-use spline_files::{ChangeNumber, MountId, Origin, coded};
+use spline_files::{ChangeNumber, Errno, MountId, Origin, coded};
 use spline_process::clock::Moment;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -73,6 +73,12 @@ impl State {
     pub(crate) fn set_durable(&mut self, number: ChangeNumber) {
         self.records.durable().store(number.0, SeqCst);
         self.slots.remove_durable(&mut self.records, number);
+    }
+
+    /// What a sync of the whole mount reports. It clears nothing, because `sync` drops errors.
+    pub(crate) fn unreported_error(&self) -> Option<Errno> {
+        let loss = self.registration().is_loss_unreported.then_some(Errno::Io);
+        self.handles.unreported_error().or(loss)
     }
 
     /// Whether the largest call can be taken.

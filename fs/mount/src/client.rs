@@ -53,9 +53,11 @@ async fn serve(mount: &Mount, Member { descriptors, socket }: Member) -> anyhow:
 
     let Mount { volume, snapshot, .. } = *mount;
     let target = Target { cluster: mount.cluster.clone(), volume, snapshot };
-    let generation_of = descriptors.memfd.has_handle_generation()?.then(|| target.clone());
+    let features = descriptors.memfd.features()?;
+    let generation_of = features.has_handle_generation.then(|| target.clone());
     let root = Root(Ino(mount.root));
-    let device = Device::new(descriptor, root, generation_of, inbox, outbox, events, holder);
+    let mut device = Device::new(descriptor, root, generation_of, inbox, outbox, events, holder);
+    device.ignores_syncs = features.ignores_syncs;
 
     let mds = cluster::prepare(&mount.mds, &mount.trust_dir)?;
     let locator = Locator::new(mds.clone(), target.clone());

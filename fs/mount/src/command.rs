@@ -4,7 +4,7 @@
 use crate::cluster::Subtree;
 use crate::fuse::{Init, MESSAGE_BYTES_MAX};
 use crate::handover::{self, Offer};
-use crate::memfd::Memfd;
+use crate::memfd::{Features, Memfd};
 use crate::mount_point::{self, Mounted};
 use crate::options::Options;
 use crate::pair::{self, Descriptors, Mount, Role};
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 const WRONG_USAGE: u8 = 1;
+/// The types under which mount(8) calls this program.
+const TYPES: [&str; 3] = ["spline", mount_point::TYPE, mount_point::BLOCK_TYPE];
 const MOUNT_FAILED: u8 = 32;
 /// Longest wait for the first answer of a new mount. It covers the takeover by another file server.
 const FIRST_ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -36,6 +38,9 @@ Mount options:
   key_dir=DIR     Directory of the wrapping keys. Without its key, the data of an
                   encrypted file system passes the file server [default: /etc/spline/keys]
   no_direct_path  Send all data through the file server, not to the chunkservers
+  no_loop_device  Use no loop device. Each change then waits for its commit
+  nosyncfs        Answer changes early on any kernel and without root. Only fsync then
+                  waits for the commit; sync, syncfs and umount do not
   log=FILE        Append the log to FILE instead of the system's log
   timeout=TIME    Wait so long for the cluster and a file server [default: 80s]
   allow_other     Let other users in; root's mounts always do
@@ -81,7 +86,7 @@ struct Flags {
     #[arg(short = 'N')]
     namespace: Option<String>,
     /// Has no effect: the type of the file system
-    #[arg(short = 't', value_name = "TYPE", value_parser = ["spline", mount_point::TYPE])]
+    #[arg(short = 't', value_name = "TYPE", value_parser = TYPES)]
     _kind: Option<String>,
 }
 
@@ -137,8 +142,8 @@ fn as_typed<'a>(name: &'a str, dir: &Path, fstab: &'a str) -> &'a str {
     };
     let written =
         fstab.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
-            [source, target, "spline" | mount_point::TYPE, ..]
-                if !source.starts_with(['#', '/']) =>
+            [source, target, kind, ..]
+                if TYPES.contains(&kind) && !source.starts_with(['#', '/']) =>
             {
                 // Only then `target`, which may be a mount that does not answer.
                 (name.starts_with('/') && leads_to(source, name.as_ref()) && leads_to(target, dir))
@@ -293,6 +298,7 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
         pair_dir: options.pair_dir.clone(),
         program,
         has_handle_generation,
+        ignores_syncs: options.ignores_syncs,
     })
 }
 
@@ -313,7 +319,9 @@ fn given(name: &str, options: &Options) -> anyhow::Result<Option<Subtree>> {
 
 /// Makes a new mount work.
 fn start(mount: &Mount, device: OwnedFd) -> anyhow::Result<()> {
-    let memfd = Memfd::create(answer_init(mount, &device)?.flags, mount.has_handle_generation)
+    let init_flags = answer_init(mount, &device)?.flags;
+    let Mount { has_handle_generation, ignores_syncs, .. } = *mount;
+    let memfd = Memfd::create(init_flags, Features { has_handle_generation, ignores_syncs })
         .context("can not create a memfd")?;
     let descriptors = Descriptors { device, memfd };
     Mounted::at(&mount.dir)?.inspect(Mounted::raise_read_ahead);
@@ -378,8 +386,18 @@ fn answer_init(mount: &Mount, device: &OwnedFd) -> anyhow::Result<Init> {
 }
 
 fn wait_for_answer(dir: PathBuf) -> anyhow::Result<()> {
+    let is_block_mount = Mounted::at(&dir)?.is_some_and(|it| it.is_block_mount);
+    let ask = move || {
+        fs::metadata(&dir)?;
+        if is_block_mount {
+            // The client answers changes early once it has got such a call.
+            rustix::fs::syncfs(fs::File::open(&dir)?)?;
+        }
+        io::Result::Ok(())
+    };
+
     let (sender, answer) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || sender.send(fs::metadata(dir).map(drop)))?;
+    std::thread::Builder::new().spawn(move || sender.send(ask()))?;
     Ok(answer
         .recv_timeout(FIRST_ANSWER_LIMIT)
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??)

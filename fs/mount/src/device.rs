@@ -4,9 +4,10 @@ use crate::fuse::{self, Request, Root};
 use crate::memfd::Inbox;
 use crate::polling::Polling;
 use crate::sys;
+use crate::unmount::Syncs;
 use rustix::io::{Errno as SystemError, write};
-use spline_fileclient::{Caller, Event, Invalidation, Kernel, Reply, Target};
-use spline_files::{Errno, Ino, Origin, Time};
+use spline_fileclient::{Call, Caller, Event, Invalidation, Kernel, Reply, Target};
+use spline_files::{Errno, Ino, Origin, Query, Time};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
@@ -24,6 +25,8 @@ pub(crate) struct Holder {
 }
 
 pub(crate) struct Device {
+    /// The user does not want syncs of the mount to wait.
+    pub(crate) ignores_syncs: bool,
     descriptor: Arc<AsyncFd<OwnedFd>>,
     root: Root,
     /// `None` if the generation of file handles stays 0.
@@ -38,6 +41,7 @@ pub(crate) struct Device {
     /// Invalidations that found the queue full. They count as finished when all others are.
     dropped: usize,
     polling: Polling,
+    syncs: Syncs,
 }
 
 impl Device {
@@ -61,6 +65,7 @@ impl Device {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let polling = Polling::new(processors, Instant::now());
         Self {
+            ignores_syncs: false,
             descriptor,
             root,
             generation_of,
@@ -72,14 +77,23 @@ impl Device {
             unfinished: 0,
             dropped: 0,
             polling,
+            syncs: Syncs::default(),
         }
     }
 
     fn poll_call(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Event>> {
         loop {
             match self.inbox.request().map(|request| fuse::decode(request, self.root, now)) {
+                Some(Request::Call(_, Call::Interrupt(id)))
+                    if self.syncs.is_interruptible(id, &self.descriptor) =>
+                {
+                    send(&self.descriptor, fuse::encode_refusal(self.outbox, id, libc::EINTR));
+                }
                 Some(Request::Call(caller, call)) => {
                     tracing::trace!(caller.id, caller.opcode, "call");
+                    if matches!(call, Call::Query { handle: None, query: Query::Sync }) {
+                        self.syncs.add(caller);
+                    }
                     self.polling.note_call(Instant::now());
                     return Poll::Ready(Ok(Event::Call(caller, call)));
                 }
@@ -148,6 +162,10 @@ impl Kernel for Device {
 
     fn can_raise_size(&self) -> bool {
         self.holder.can_raise_size.load(Relaxed)
+    }
+
+    fn may_skip_syncs(&self) -> bool {
+        !self.ignores_syncs
     }
 
     fn invalidate(&mut self, invalidation: Invalidation) {

@@ -9,13 +9,15 @@
 use crate::fuse::HEADERS_BYTES_MAX;
 use crate::pair::{Member, Mount, Role, Starter};
 use crate::sys;
+use crate::unmount::{CHECK_PERIOD, Watchdog};
 use anyhow::ensure;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::{Errno, read, retry_on_intr, write};
 use rustix::net::{SendFlags, send};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Sender, channel};
+use std::time::Instant;
 
 /// An older client reads only its first 8 bytes, which confirm nothing.
 pub(crate) const GREETING: [u8; 9] = [0, 0, 0, 0, 0, 0, 0, 0, 1];
@@ -34,11 +36,15 @@ pub fn run(mount: &Mount) -> anyhow::Result<()> {
     let mut writer = Writer::start(&descriptors.device, &socket)?;
     let mut starter = Starter::new(mount.clone(), Role::Client, descriptors);
 
+    let mut watchdog = Watchdog::new(Instant::now());
+    let mut check_unmount = || watchdog.check(&descriptors.device, Instant::now());
+
     let mut client = Some(socket);
     loop {
         if let Some(socket) = client {
-            writer.serve(&socket)?;
+            writer.serve(&socket, &mut check_unmount)?;
         }
+        check_unmount();
         if descriptors.memfd.has_ended() {
             return Ok(());
         }
@@ -85,14 +91,17 @@ impl Writer {
         Ok(Self { queue, written, queued: 0 })
     }
 
-    /// Returns when the client has died, and all its messages are queued.
-    fn serve(&mut self, socket: &OwnedFd) -> io::Result<()> {
+    /// Returns when the client has died, and all its messages are queued. Calls `check` at least
+    /// once in each [`CHECK_PERIOD`].
+    fn serve(&mut self, socket: &OwnedFd, check: &mut dyn FnMut()) -> io::Result<()> {
+        let period = Timespec::try_from(CHECK_PERIOD).map_err(io::Error::other)?;
         let _ = retry_on_intr(|| send(socket, &GREETING, SendFlags::NOSIGNAL));
         let mut of_dead_clients = self.queued;
         let mut message = [0; HEADERS_BYTES_MAX];
         loop {
             let mut waited = [socket, &self.written].map(|fd| PollFd::new(fd, PollFlags::IN));
-            retry_on_intr(|| poll(&mut waited, None))?;
+            retry_on_intr(|| poll(&mut waited, Some(&period)))?;
+            check();
             let [has_message, has_written] = waited.map(|fd| !fd.revents().is_empty());
 
             if has_written {

@@ -9,6 +9,7 @@
 
 #![deny(unsafe_code)]
 
+mod block_mount;
 pub mod client;
 mod cluster;
 pub mod command;
@@ -25,3 +26,4 @@ pub mod pair;
 mod polling;
 mod scope;
 mod sys;
+mod unmount;

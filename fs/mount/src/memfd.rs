@@ -2,7 +2,7 @@
 //! client's [`Memory`]. Must not know what the client keeps there.
 //!
 //! The header is: version u64 | the flags of `INIT` u64 | has ended u64 | its file handles have a
-//! generation u64, little-endian.
+//! generation u64 | it has the option `nosyncfs` u64, little-endian.
 #![allow(unsafe_code)]
 
 use crate::fuse::MESSAGE_BYTES_MAX;
@@ -20,13 +20,15 @@ use std::{io, ptr, slice};
 
 /// The version of the layout, and of the arguments and messages between holder and client.
 ///
-/// 1. The first, of level 6. The last word of the header is 0 in mounts from below level 7.
+/// 1. The first, of level 6. The last words of the header are 0 in the mounts of builds that lack
+///    them, and such builds ignore them.
 const VERSION: u64 = 1;
 
 const VERSION_AT: u64 = 0;
 const FLAGS_AT: u64 = 8;
 const HAS_ENDED_AT: u64 = 16;
 const HAS_HANDLE_GENERATION_AT: u64 = 24;
+const IGNORES_SYNCS_AT: u64 = 32;
 const INBOX_AT: usize = 4096;
 const OUTBOX_AT: usize = INBOX_AT + MESSAGE_BYTES_MAX;
 const MEMORY_AT: usize = OUTBOX_AT + MESSAGE_BYTES_MAX;
@@ -37,6 +39,15 @@ const BYTES: usize = MEMORY_AT + MEMORY_BYTES;
 pub struct Memfd {
     file: File,
     is_mapped: AtomicBool,
+}
+
+/// What the mount command has settled for all clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Features {
+    /// Never changes: the kernel fails an inode whose generation does.
+    pub has_handle_generation: bool,
+    /// Changes are answered early although the kernel passes no sync on.
+    pub ignores_syncs: bool,
 }
 
 /// The parts of a memfd, mapped until the process ends.
@@ -52,12 +63,13 @@ impl Memfd {
     ///
     /// # Errors
     /// Those of the system.
-    pub fn create(init_flags: u64, has_handle_generation: bool) -> io::Result<Self> {
+    pub fn create(init_flags: u64, features: Features) -> io::Result<Self> {
         let file = File::from(memfd_create("spline-mount", MemfdFlags::CLOEXEC)?);
         file.set_len(BYTES as u64)?;
         file.write_all_at(&VERSION.to_le_bytes(), VERSION_AT)?;
         file.write_all_at(&init_flags.to_le_bytes(), FLAGS_AT)?;
-        file.write_all_at(&[has_handle_generation.into()], HAS_HANDLE_GENERATION_AT)?;
+        file.write_all_at(&[features.has_handle_generation.into()], HAS_HANDLE_GENERATION_AT)?;
+        file.write_all_at(&[features.ignores_syncs.into()], IGNORES_SYNCS_AT)?;
         Ok(Self { file, is_mapped: false.into() })
     }
 
@@ -77,9 +89,11 @@ impl Memfd {
         Ok(memfd)
     }
 
-    /// Never changes: the kernel fails an inode whose generation does.
-    pub(crate) fn has_handle_generation(&self) -> io::Result<bool> {
-        Ok(self.number(HAS_HANDLE_GENERATION_AT)? != 0)
+    pub(crate) fn features(&self) -> io::Result<Features> {
+        Ok(Features {
+            has_handle_generation: self.number(HAS_HANDLE_GENERATION_AT)? != 0,
+            ignores_syncs: self.number(IGNORES_SYNCS_AT)? != 0,
+        })
     }
 
     /// Whether the mount needs no further client.

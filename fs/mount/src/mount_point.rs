@@ -2,16 +2,19 @@
 //! through `fusermount3`. Called by the command. Must not know the cluster.
 
 use crate::options::Options;
-use crate::sys;
+use crate::{block_mount, sys};
 use anyhow::{Context, ensure};
 use rustix::process::{geteuid, getgid, getuid};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use spline_files::limits::BLOCK_BYTES;
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::Command;
 
 pub(crate) const TYPE: &str = "fuse.spline";
+/// That of a [`block_mount`].
+pub(crate) const BLOCK_TYPE: &str = "fuseblk.spline";
 const DEVICE: &str = "/dev/fuse";
 const FUSERMOUNT: &str = "fusermount3";
 const TABLE: &str = "/proc/self/mountinfo";
@@ -22,6 +25,7 @@ const READ_AHEAD_KIB: &str = "4096";
 pub(crate) struct Mounted {
     pub(crate) name: String,
     pub(crate) is_read_only: bool,
+    pub(crate) is_block_mount: bool,
     /// `MAJOR:MINOR`.
     device: String,
 }
@@ -42,8 +46,10 @@ impl Mounted {
                 && point == escaped
             {
                 let (name, device) = (name.to_owned(), device.to_owned());
-                let mounted = Self { name, device, is_read_only: flags.starts_with("ro") };
-                return Ok((kind == TYPE).then_some(mounted));
+                let is_block_mount = kind == BLOCK_TYPE;
+                let is_read_only = flags.starts_with("ro");
+                let mounted = Self { name, device, is_read_only, is_block_mount };
+                return Ok((kind == TYPE || is_block_mount).then_some(mounted));
             }
         }
         Ok(None)
@@ -51,14 +57,26 @@ impl Mounted {
 
     /// Only root may do this, and not in every container. Others keep 128 KiB.
     pub(crate) fn raise_read_ahead(&self) {
-        let _ = fs::write(format!("/sys/class/bdi/{}/read_ahead_kb", self.device), READ_AHEAD_KIB);
+        let suffix = if self.is_block_mount { "-fuseblk" } else { "" };
+        let setting = format!("/sys/class/bdi/{}{suffix}/read_ahead_kb", self.device);
+        let _ = fs::write(setting, READ_AHEAD_KIB);
     }
 }
 
 /// Returns the device, on which `INIT` waits.
 pub(crate) fn mount(name: &str, dir: &Path, options: &Options) -> anyhow::Result<OwnedFd> {
+    // The server of a snapshot refuses changes, whatever a remount says.
+    let needs_syncs = !options.is_read_only() && !options.ignores_syncs && !name.contains('@');
+    let warn = |why: &dyn std::fmt::Display| {
+        if needs_syncs {
+            eprintln!(
+                "spline-mount: warning: each change waits for its commit, which is slow, because \
+                 this mount does not learn of sync and umount: {why:#}"
+            );
+        }
+    };
     if !geteuid().is_root() {
-        return mount_as_user(name, dir, options);
+        return mount_as_user(name, dir, options).inspect(|_| warn(&"it is not root's"));
     }
 
     let device = File::options().read(true).write(true).open(DEVICE).with_context(|| {
@@ -72,6 +90,15 @@ pub(crate) fn mount(name: &str, dir: &Path, options: &Options) -> anyhow::Result
         getgid().as_raw(),
     );
     let data = [&[own][..], &options.contexts[..]].concat().join(",");
+    if needs_syncs && !options.no_loop_device {
+        sys::pin_mount_namespace();
+        let data = format!("{data},blksize={BLOCK_BYTES}");
+        let mount = || sys::mount(name, dir, BLOCK_TYPE, options.flags, &data);
+        match block_mount::with_device_at(name, mount) {
+            Ok(()) => return Ok(device.into()),
+            Err(why) => warn(&why),
+        }
+    }
     sys::mount(name, dir, TYPE, options.flags, &data).context("the kernel refuses")?;
     Ok(device.into())
 }

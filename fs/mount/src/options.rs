@@ -33,7 +33,7 @@ const FLAGS: [Flag; 8] = [
 /// which reads never set.
 const WITHOUT_EFFECT: &str = "defaults auto noauto _netdev nofail user nouser users owner group \
     nousers noowner nogroup helper uhelper iversion noiversion mand nomand seclabel \
-    comment silent loud default_permissions user_id group_id acl user_xattr \
+    comment silent loud default_permissions user_id group_id blksize acl user_xattr \
     relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime";
 
 /// The options of a mount.
@@ -57,6 +57,10 @@ pub struct Options {
     pub path: DirectoryPath,
     /// All data is to pass the file server.
     pub no_direct_path: bool,
+    /// The type is to be `fuse`, so each change waits for its commit.
+    pub no_loop_device: bool,
+    /// `sync`, `syncfs` and `umount` need not wait for the commit.
+    pub ignores_syncs: bool,
     /// A file to use instead of the system's log.
     pub log: Option<PathBuf>,
     /// Longest wait for the cluster.
@@ -106,6 +110,8 @@ impl Options {
             ("remount", "") => self.remounts = true,
             ("allow_other", "") => self.allows_others = true,
             ("no_direct_path", "") => self.no_direct_path = true,
+            ("no_loop_device", "") => self.no_loop_device = true,
+            ("nosyncfs", "") => self.ignores_syncs = true,
             (key @ ("mds" | "trust_dir" | "key_dir" | "path" | "log" | "timeout"), "") => {
                 bail!("write {key}=VALUE")
             }

@@ -109,6 +109,9 @@ pub struct Mount {
     /// would not pass a flag on.
     #[arg(skip)]
     pub(crate) has_handle_generation: bool,
+    /// The option `nosyncfs`, which clients find in the memfd too.
+    #[arg(skip)]
+    pub(crate) ignores_syncs: bool,
 }
 
 impl Mount {
@@ -174,6 +177,7 @@ impl Member {
     pub(crate) fn join(mount: &Mount, process: &str) -> anyhow::Result<Self> {
         rustix::process::setsid().context("only spline-mount itself starts this process")?;
         rustix::thread::set_name(c"spline-mount")?;
+        sys::pin_mount_namespace();
 
         // A mount goes on without its log.
         let file = mount.log.as_deref().and_then(|path| open_log(path).ok());

@@ -10,7 +10,7 @@ use rustix::net::{
 use std::ffi::CString;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use tokio::io::Interest;
@@ -36,6 +36,63 @@ pub(crate) fn mount(
     checked(unsafe {
         libc::mount(source.as_ptr(), target.as_ptr(), kind.as_ptr(), flags, data.as_ptr().cast())
     })
+}
+
+/// A new tmpfs that is mounted nowhere, and ends with its last user.
+pub(crate) fn detached_tmpfs() -> io::Result<OwnedFd> {
+    const CLOEXEC: c_uint = 1;
+    const FSCONFIG_CMD_CREATE: c_uint = 6;
+    let owned = |result: libc::c_long| {
+        // SAFETY: a system call has just opened the descriptor.
+        checked(result).map(|()| unsafe { OwnedFd::from_raw_fd(result as c_int) })
+    };
+
+    let none = std::ptr::null::<libc::c_char>();
+    // SAFETY: the only string ends with a zero, and the command takes neither key nor value.
+    unsafe {
+        let context = owned(libc::syscall(libc::SYS_fsopen, c"tmpfs".as_ptr(), CLOEXEC))?;
+        let context = context.as_raw_fd();
+        checked(libc::syscall(libc::SYS_fsconfig, context, FSCONFIG_CMD_CREATE, none, none, 0))?;
+        owned(libc::syscall(libc::SYS_fsmount, context, CLOEXEC, 0))
+    }
+}
+
+/// The number of a loop device without a file. The kernel adds one if need be.
+pub(crate) fn free_loop_device(control: BorrowedFd<'_>) -> io::Result<c_int> {
+    const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
+    // SAFETY: the request has no argument.
+    let number = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) };
+    checked(number).map(|()| number)
+}
+
+/// The kernel detaches the file when the last user has closed the device.
+pub(crate) fn attach_loop_device(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> io::Result<()> {
+    const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
+    const LO_FLAGS_AUTOCLEAR: u32 = 4;
+    /// `loop_config` of `linux/loop.h`. Zeros ask for the defaults.
+    #[repr(C, align(8))]
+    struct Config {
+        file: c_int,
+        before_flags: [u8; 56],
+        flags: u32,
+        rest: [u8; 240],
+    }
+
+    let config = Config {
+        file: file.as_raw_fd(),
+        before_flags: [0; _],
+        flags: LO_FLAGS_AUTOCLEAR,
+        rest: [0; _],
+    };
+    // SAFETY: the kernel only reads the struct, which has the length that it expects.
+    checked(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) })
+}
+
+/// Keeps the mount namespace until the process's descriptors are closed. A process that ends as the
+/// last of its namespace would otherwise unmount before it closes the device, and wait for ever for
+/// its own answer to `DESTROY`.
+pub(crate) fn pin_mount_namespace() {
+    std::mem::forget(std::fs::File::open("/proc/self/ns/mnt"));
 }
 
 pub(crate) fn unmount_by_force(target: &Path) -> io::Result<()> {

@@ -146,6 +146,11 @@ impl Mounts {
         self.leases.grant(of, Lease { mount, until }, now)
     }
 
+    /// For a file that a mount has open.
+    pub(crate) fn watch(&mut self, mount: MountId, ino: Ino, until: Moment) {
+        self.leases.watch(&Subject::Inode(ino), Lease { mount, until });
+    }
+
     pub(crate) fn is_in_conflict(&self, ino: Ino, now: Moment) -> bool {
         self.leases.is_in_conflict(&Subject::Inode(ino), now)
     }

@@ -74,7 +74,8 @@ coded! {
         Lookup(link: Link) = 1,
         /// Gives `Inode`.
         Attributes(ino: Ino) = 2,
-        /// As `Attributes`, and keeps an orphan until the mount is asked about it again.
+        /// As `Attributes`, and keeps an orphan until the mount is asked about it again. For the
+        /// time of a lease, the next change of a file causes an invalidation, also without a lease.
         Open(ino: Ino) = 3,
         /// Gives `Bytes`.
         Target(ino: Ino) = 4,

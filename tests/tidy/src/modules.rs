@@ -36,9 +36,9 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "fs/client/src/",
-        "admin event_loop link locator client direct_path admission replies refreshes state slots \
-         pages recent_reads zeroed_tails handles invalidations cache extent_cache grants \
-         chunkservers new_directories records kernel",
+        "admin event_loop link locator client direct_path admission replies watches refreshes \
+         state slots pages recent_reads zeroed_tails handles invalidations cache extent_cache \
+         grants chunkservers new_directories records kernel",
     ),
     (
         "fs/server/src/",

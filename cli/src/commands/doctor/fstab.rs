@@ -3,7 +3,7 @@
 use super::findings::{Finding, Findings};
 use std::fs;
 
-const TYPES: [&str; 2] = ["spline", "fuse.spline"];
+const TYPES: [&str; 3] = ["spline", "fuse.spline", "fuseblk.spline"];
 
 pub(super) fn check(findings: &mut Findings) {
     let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();

@@ -29,6 +29,7 @@ struct PlayedKernel {
     invalidations: Vec<Invalidation>,
     invalidated_attributes: usize,
     has_old_holder: bool,
+    may_skip_syncs: bool,
 }
 
 impl Kernel for PlayedKernel {
@@ -52,6 +53,10 @@ impl Kernel for PlayedKernel {
 
     fn can_raise_size(&self) -> bool {
         !self.has_old_holder
+    }
+
+    fn may_skip_syncs(&self) -> bool {
+        self.may_skip_syncs
     }
 
     fn invalidate(&mut self, invalidation: Invalidation) {
@@ -207,6 +212,49 @@ fn fsync_reports_that_an_eviction_has_cost_a_change_of_names() {
     let newer = client.open();
     let errors = [newer, newer, older].map(|handle| client.sync(handle));
     assert_eq!(errors, [Some(Errno::Io), None, Some(Errno::Io)]);
+}
+
+const SYNC_MOUNT: Call = Call::Query { handle: None, query: Query::Sync };
+
+#[test]
+fn a_sync_of_the_mount_waits_only_for_changes_and_leaves_a_loss_to_fsync() {
+    let mut client = Client::start(memory());
+    let idle = client.call(SYNC_MOUNT);
+    assert_eq!(client.kernel.replies[&idle], Ok(Reply::Done));
+
+    client.call(Call::Change { handle: None, change: Change::Unlink(link("a")) });
+    client.answer(0);
+    let waiting = client.call(SYNC_MOUNT);
+    assert_eq!(client.kernel.replies.get(&waiting), None);
+
+    client.take_message(ToMount::Evicted, Moment::now());
+    client.connect();
+    let handle = client.open();
+    assert_eq!(client.kernel.replies[&waiting], Err(Errno::Io));
+    assert_eq!(client.sync(handle), Some(Errno::Io));
+    let later = client.call(SYNC_MOUNT);
+    assert_eq!(client.kernel.replies[&later], Ok(Reply::Done));
+}
+
+#[test]
+fn changes_wait_for_their_commits_until_the_kernel_has_passed_a_sync_on() {
+    let memory = memory();
+    for has_synced in [false, true] {
+        let mut client = Client::start(memory.clone());
+        client.kernel.may_skip_syncs = true;
+        client.kernel.last_call = 100 * u64::from(has_synced);
+        let handle = client.open();
+
+        let write = client.write(handle, Some(0));
+        client.call(Call::Change { handle: None, change: Change::Unlink(link("a")) });
+        assert_eq!(client.kernel.replies.contains_key(&write), has_synced);
+        client.adapt_outbox(false);
+        let waits = |it: &&ToServer| matches!(it, ToServer::Change(it) if it.is_synchronous);
+        assert_eq!(client.outbox.iter().filter(waits).count(), if has_synced { 0 } else { 2 });
+
+        client.call(SYNC_MOUNT);
+        client.answer(0);
+    }
 }
 
 #[test]

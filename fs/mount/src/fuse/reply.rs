@@ -18,6 +18,7 @@ const FOPEN_KEEP_CACHE: u32 = 1 << 1;
 const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_INVAL_ENTRY: i32 = 3;
 const NOTIFY_STORE: i32 = 4;
+const NOTIFY_RESEND: i32 = 7;
 /// As the offset of an invalidation: -1.
 const NO_PAGES: u64 = u64::MAX;
 /// Turns the id of a call into that of its interrupt.
@@ -60,6 +61,11 @@ pub fn encode_probe(buffer: &mut [u8], id: u64) -> &[u8] {
 /// Drops the cached attributes of an inode. Writing it never blocks.
 pub fn encode_attribute_invalidation(buffer: &mut [u8], ino: Ino) -> &[u8] {
     message(buffer, 0, NOTIFY_INVAL_INODE, |out| put_u64s(out, [ino.0, NO_PAGES, 0]))
+}
+
+/// Makes the kernel queue all unanswered requests again, with new ids. Needs Linux 6.9.
+pub fn encode_resend(buffer: &mut [u8]) -> &[u8] {
+    message(buffer, 0, NOTIFY_RESEND, |_| ())
 }
 
 /// Writing it can block.

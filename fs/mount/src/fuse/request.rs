@@ -1,8 +1,8 @@
 //! Translates the kernel's requests to the client's calls.
 //!
 //! A caller's `argument` has the flags of an open, the room for an xattr or a listing, or the
-//! thread of a lookup, a query of attributes, a read or a write. Slots keep it, so its meaning
-//! belongs to the memfd's version.
+//! thread of a lookup, a query of attributes, a read, a write or a `syncfs`. Slots keep it, so its
+//! meaning belongs to the memfd's version.
 
 use super::fields::{Fields, Header};
 use super::opcode::*;
@@ -31,6 +31,8 @@ const WRITE_LOCKOWNER: u32 = 1 << 1;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const LK_FLOCK: u32 = 1 << 0;
 const SETXATTR_ACL_KILL_SGID: u32 = 1 << 0;
+/// In the id of a request that the kernel has queued again.
+const RESENT_BIT: u64 = 1 << 63;
 const ROOT_UID: u32 = 0;
 /// A listing begins with `.` and `..`.
 const DOTS: u32 = 2;
@@ -67,8 +69,8 @@ pub fn decode(request: &[u8], root: Root, now: fn() -> Time) -> Request {
     }
 
     let header = Header { ino: root.inode_of(header.ino), ..header };
-    let argument =
-        if matches!(opcode, LOOKUP | GETATTR | READ | WRITE) { header.thread } else { 0 };
+    let has_thread = matches!(opcode, LOOKUP | GETATTR | READ | WRITE | SYNCFS);
+    let argument = if has_thread { header.thread } else { 0 };
     let mut decoder = Decoder { header, fields, root, argument };
     match decoder.call(now) {
         Ok(Some(call)) => Request::Call(Caller { id, opcode, argument: decoder.argument }, call),
@@ -99,6 +101,9 @@ impl Decoder<'_> {
             LSEEK => query(self.seek()?),
             READ | READDIRPLUS => self.read()?,
             FSYNC | FSYNCDIR => Call::Query { handle: Some(self.handle()?), query: Query::Sync },
+            // The holder has given it up.
+            DESTROY if self.header.id & RESENT_BIT != 0 => return Err(Errno::Interrupted),
+            SYNCFS | DESTROY => query(Query::Sync),
 
             MKNOD | MKDIR | SYMLINK => change(Change::Create(self.create()?)),
             LINK => {

@@ -1,12 +1,13 @@
 //! The header of the memfd, which later builds must read.
 
-use spline_mount::memfd::Memfd;
+use spline_mount::memfd::{Features, Memfd};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 fn new_file() -> anyhow::Result<File> {
-    Ok(Memfd::create(0xabcd, true)?.as_fd().try_clone_to_owned()?.into())
+    let features = Features { has_handle_generation: true, ignores_syncs: true };
+    Ok(Memfd::create(0xabcd, features)?.as_fd().try_clone_to_owned()?.into())
 }
 
 #[test]
@@ -17,9 +18,9 @@ fn the_header_has_its_golden_bytes() -> anyhow::Result<()> {
     memfd.end()?;
     assert!(memfd.has_ended());
 
-    let mut header = [0; 32];
+    let mut header = [0; 40];
     file.read_exact_at(&mut header, 0)?;
-    assert_eq!(header[..], crate::bytes("8:1 8:abcd 8:1 8:1"));
+    assert_eq!(header[..], crate::bytes("8:1 8:abcd 8:1 8:1 8:1"));
     assert_eq!(file.metadata()?.len(), (66 << 20) + 3 * 4096);
     Ok(())
 }

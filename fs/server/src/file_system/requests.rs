@@ -14,8 +14,8 @@ use crate::mounts::{
 use crate::storage::StorageError;
 use spline_files::limits::SMALL_FILE_BYTES_MAX;
 use spline_files::{
-    Answer, Attributes, Change, ChangeRequest, Errno, ExtentList, Ino, LeasedInode, Link, MountId,
-    Name, Query, Subject, ToMount, Value,
+    Answer, Attributes, Change, ChangeRequest, Errno, ExtentList, FileType, Ino, LeasedInode, Link,
+    MountId, Name, Query, Subject, ToMount, Value,
 };
 use spline_process::clock::Moment;
 use spline_tree::{Error, Grantee, Progress, Request, RowError, StoredAnswer, Tree};
@@ -473,7 +473,16 @@ impl Execution<'_> {
         }
 
         let mut answer = self.answer(id, result, inodes);
-        self.lease_inodes(&mut answer);
+        match (query, answer.inodes.first()) {
+            (&Query::Open(ino), Some(inode)) if inode.attributes.mode.is(FileType::Regular) => {
+                self.engine.mounts.watch(self.mount, ino, self.lease_end);
+                // A lease would cost the writer its own.
+                if !self.engine.mounts.has_other_writer(ino, self.mount, self.now) {
+                    self.lease_inodes(&mut answer);
+                }
+            }
+            _ => self.lease_inodes(&mut answer),
+        }
         answer.has_name_lease = match (query, &answer.result) {
             (Query::Lookup(link), Ok(_) | Err(Errno::NotFound)) => self.lease_name(link.clone()),
             (&Query::List { directory, .. }, Ok(Value::Entries(entries)))

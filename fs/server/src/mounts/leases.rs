@@ -28,6 +28,8 @@ struct Holder {
     lease: Lease,
     /// The invalidation that has been sent. Later changes wait for it too.
     revoked_by: Option<u64>,
+    /// It has the file open, and caches only its pages and its size. That causes no conflict.
+    only_watches: bool,
 }
 
 #[derive(Default)]
@@ -79,9 +81,16 @@ impl Leases {
         let is_in_conflict = self.table.get(&key).is_some_and(|it| it.conflict_until > Some(now));
         let is_granted = !is_in_conflict && self.count.max(self.table.len()) < LEASES_MAX;
         if is_granted {
-            self.insert(key, lease);
+            self.insert(key, lease, false);
         }
         is_granted
+    }
+
+    /// Makes changes wait for a mount that has a file open, also while the file is in conflict.
+    pub(super) fn watch(&mut self, subject: &Subject, lease: Lease) {
+        if self.count.max(self.table.len()) < LEASES_MAX {
+            self.insert(self.hasher.hash_one(subject), lease, true);
+        }
     }
 
     pub(super) fn is_in_conflict(&self, subject: &Subject, now: Moment) -> bool {
@@ -97,7 +106,7 @@ impl Leases {
         let holder =
             self.holders(from).and_then(|it| it.all.iter().find(|it| it.lease.mount == mount));
         if let Some(holder) = holder {
-            self.insert(self.hasher.hash_one(to), holder.lease);
+            self.insert(self.hasher.hash_one(to), holder.lease, false);
         }
     }
 
@@ -105,13 +114,14 @@ impl Leases {
         self.table.get(&self.hasher.hash_one(subject))
     }
 
-    fn insert(&mut self, key: u64, lease: Lease) {
+    fn insert(&mut self, key: u64, lease: Lease, only_watches: bool) {
         let holders = &mut self.table.entry(key).or_default().all;
         if let Some(old) = holders.iter_mut().find(|it| it.lease.mount == lease.mount) {
             old.lease.until = old.lease.until.max(lease.until);
+            old.only_watches = only_watches && (old.only_watches || old.revoked_by.is_some());
             old.revoked_by = None;
         } else {
-            holders.push(Holder { lease, revoked_by: None });
+            holders.push(Holder { lease, revoked_by: None, only_watches });
             self.count += 1;
         }
     }
@@ -153,7 +163,9 @@ impl Leases {
 
             for holder in holders.all.iter_mut().filter(|it| conflicts(&it.lease)) {
                 awaited.push(*holder.revoked_by.get_or_insert_with(|| {
-                    holders.conflict_until = Some(now + CONFLICT_PAUSE);
+                    if !holder.only_watches {
+                        holders.conflict_until = Some(now + CONFLICT_PAUSE);
+                    }
                     invalidate(holder.lease, subject)
                 }));
             }
@@ -222,6 +234,22 @@ mod tests {
 
         assert!(!leases.grant(&FILE, lease, now));
         assert!(leases.grant(&FILE, lease, now + CONFLICT_PAUSE));
+    }
+
+    #[test]
+    fn a_watch_is_revoked_also_during_a_conflict_and_causes_none() {
+        let mut leases = Leases::default();
+        let now = Moment::now();
+        let lease = Lease { mount: READER, until: now + 4 * CONFLICT_PAUSE };
+        assert!(leases.grant(&FILE, lease, now));
+        assert_eq!(leases.revoke(&[FILE], WRITER, now, |_| ()), [1]);
+
+        let later = now + CONFLICT_PAUSE;
+        for (id, now) in [(2, now), (3, later)] {
+            leases.watch(&FILE, lease);
+            assert_eq!(leases.revoke(&[FILE], WRITER, now, |_| ()), [id]);
+        }
+        assert!(!leases.is_in_conflict(&FILE, later));
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod system {
     mod parts;
     mod posix;
     mod snapshot_directories;
+    mod syncs;
     mod tier;
     mod tier_backups;
     mod volumes;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::handles::Sharing;
+use crate::watches::TICK;
 use spline_files::{AttributeChanges, Entry};
 use std::time::Duration;
 
@@ -62,6 +63,19 @@ impl Scene {
     fn finish_invalidation(&mut self) {
         self.client.invalidations.finish_one();
         self.client.confirm_invalidations(Moment::now());
+    }
+
+    /// Takes the step that follows each event. Returns whether an invalidation is confirmed.
+    fn confirms(&mut self, now: Moment) -> bool {
+        self.client.advance_watches(|| now);
+        self.client.outbox.iter().any(|it| matches!(it, ToServer::Invalidated { .. }))
+    }
+
+    /// A file whose watch has begun.
+    fn watched() -> Self {
+        let mut scene = Self::with_size(10);
+        scene.client.advance_watches(Moment::now);
+        scene
     }
 
     /// `None` without a reply.
@@ -410,4 +424,75 @@ fn an_older_server_is_not_asked_for_an_unnamed_file() {
     client.adapt_outbox(true);
     assert_eq!(client.outbox, []);
     assert_eq!(client.kernel.replies[&call], Err(Errno::Unsupported));
+}
+
+#[test]
+fn a_writer_waits_until_an_open_file_has_no_old_page_and_its_size_although_no_call_comes() {
+    let mut scene = Scene::watched();
+    let query = Query::Read { ino: FILE, offset: 0, length: 1 };
+    scene.client.call(Call::Query { handle: Some(scene.handle), query });
+    let read = std::mem::take(&mut scene.client.outbox);
+
+    let now = Moment::now();
+    scene.change(20);
+    assert!(!scene.confirms(now));
+    scene.serve();
+    assert!(!scene.confirms(now));
+    assert_eq!(scene.client.kernel.invalidations, [], "the read has a page locked");
+
+    scene.client.outbox = read;
+    scene.serve();
+    for _ in 0..2 {
+        assert!(!scene.confirms(now + 2 * BLOCKED_LIMIT));
+        scene.finish_invalidation();
+    }
+    assert!(scene.confirms(now));
+    let size = Invalidation::Size { ino: FILE, size: 20 };
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE), size]);
+}
+
+#[test]
+fn a_renewal_from_before_a_change_does_not_confirm_it() {
+    let mut scene = Scene::watched();
+    let now = Moment::now();
+    scene.client.heartbeat(now + Duration::from_millis(HOUR.into()));
+    assert!(!scene.confirms(now));
+
+    scene.client.invalidate(1, vec![Subject::Inode(FILE)], now);
+    scene.serve();
+    assert!(!scene.confirms(now));
+    scene.serve();
+    assert!(scene.confirms(now));
+    assert_eq!(scene.client.kernel.invalidations, [], "the data has not changed");
+}
+
+#[test]
+fn two_writers_do_not_wait_for_one_another() {
+    let mut scene = Scene::watched();
+    scene.client.call(Call::Change { handle: None, change: Change::Unlink(link("a")) });
+    scene.change(10);
+    assert!(scene.confirms(Moment::now() + BLOCKED_LIMIT));
+
+    let mut scene = Scene::watched();
+    let now = Moment::now();
+    scene.client.write(scene.handle, Some(0));
+    scene.change(10);
+    assert!(scene.confirms(now));
+}
+
+#[test]
+fn the_pages_of_an_open_file_stay_only_while_its_lease_is_renewed() {
+    let mut scene = Scene::watched();
+    let mut now = Moment::now();
+    for is_answered in [true, true, false] {
+        now = now + Duration::from_millis(HOUR.into());
+        scene.client.heartbeat(now);
+        scene.client.advance_watches(|| now);
+        assert_eq!(scene.client.kernel.invalidations, []);
+        if is_answered {
+            scene.serve();
+        }
+        scene.client.heartbeat(now + TICK);
+    }
+    assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE)]);
 }

@@ -14,14 +14,16 @@ use crate::program::{self, run};
 use crate::status::{internal, of_cluster};
 use rustix::process::Gid;
 use spline_rpc::csi as pb;
-use spline_types::VolumeName;
+use spline_types::{Level, VolumeName};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 use tonic::Status;
 
-const TYPE: &str = "fuse.spline";
+const TYPES: [&str; 2] = ["fuse.spline", "fuseblk.spline"];
+/// Below this level a node may go back to a driver that knows only the first of those types.
+const BLOCK_MOUNTS: Level = Level::READ_POSITIONS;
 /// Where the chart gives the data pod the wrapping keys.
 const KEY_DIR: &str = "/etc/spline-keys";
 /// A mount that takes longer to tell its usage is waiting for something.
@@ -49,13 +51,13 @@ impl SharedVolume {
 
     /// Calls that have no volume context tell the kinds of volume apart by this.
     pub(super) fn is_at(at: &Path) -> Result<bool, Status> {
-        Ok(mount_at(at)?.is_some_and(|mount| mount.kind == TYPE))
+        Ok(mount_at(at)?.is_some_and(|mount| is_shared(&mount)))
     }
 
     /// The mounts of shared volumes that the kubelet has staged.
     pub(super) fn staged() -> Result<Vec<Entry>, Status> {
         let mut mounts = mount_table::read()?;
-        mounts.retain(|mount| mount.kind == TYPE && mount.path.ends_with(KUBELET_MOUNT_POINT));
+        mounts.retain(|mount| is_shared(mount) && mount.path.ends_with(KUBELET_MOUNT_POINT));
         Ok(mounts)
     }
 
@@ -95,13 +97,17 @@ impl SharedVolume {
         );
         let mut mount = Command::new("spline-mount");
         mount.args(flags.iter().chain([&own]).flat_map(|options| ["-o", options]));
+        if mds.status().await.is_ok_and(|status| Level::new(status.level) < BLOCK_MOUNTS) {
+            mount.args(["-o", "no_loop_device"]);
+        }
         run(mount.arg(self.name.as_str()).arg(at)).await.map(drop)
     }
 
     pub(super) async fn unstage(&self, at: &Path) -> Result<(), Status> {
         self.unmount(at).await?;
-        detach_copies(at);
-        Ok(())
+        // The last copy waits for the commit too.
+        let at = at.to_owned();
+        tokio::task::spawn_blocking(move || detach_copies(&at)).await.map_err(internal)
     }
 
     /// `read_only` is of the pod's mount alone.
@@ -127,8 +133,9 @@ impl SharedVolume {
         if read_only { self.node.mounter.make_read_only(at).await } else { Ok(()) }
     }
 
-    /// Needs neither the data pod nor the cluster. It is lazy, because a question for the usage may
-    /// still wait in the mount. Other nodes can use the volume meanwhile.
+    /// The last one waits for the commit, but only a minute for a missing data pod or cluster. It
+    /// is lazy, because a question for the usage may still wait in the mount. Other nodes can use
+    /// the volume meanwhile.
     pub(super) async fn unmount(&self, at: &Path) -> Result<(), Status> {
         while self.own_mount_at(at)?.is_some() {
             let flags = ["--no-mtab", "--no-canonicalize", "--lazy"];
@@ -173,12 +180,16 @@ impl SharedVolume {
     /// Fails if something else is there.
     fn own_mount_at(&self, at: &Path) -> Result<Option<Entry>, Status> {
         match mount_at(at)? {
-            Some(other) if other.kind != TYPE || other.source != self.name.as_str() => {
+            Some(other) if !is_shared(&other) || other.source != self.name.as_str() => {
                 Err(taken(at))
             }
             own => Ok(own),
         }
     }
+}
+
+fn is_shared(mount: &Entry) -> bool {
+    TYPES.contains(&mount.kind.as_str())
 }
 
 fn mount_at(at: &Path) -> Result<Option<Entry>, Status> {

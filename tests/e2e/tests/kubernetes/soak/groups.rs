@@ -77,7 +77,7 @@ fn files_of_a_busy_shared_claim_stay(kubernetes: &Kubernetes) -> anyhow::Result<
 /// After a restart, the kubelet would fail at that mount before it calls the driver.
 fn a_failed_mount_leaves_the_kubelets_directory(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     let node = kubernetes.node(HOST_NODE)?;
-    let is_staged = "grep -q 'globalmount .* fuse.spline ' /proc/self/mountinfo";
+    let is_staged = "grep -q 'globalmount .* fuse[a-z]*.spline ' /proc/self/mountinfo";
     let pair = "--full '^[^ ]*spline-mount (serve|hold) '";
     node.shell(&format!("{is_staged}; pkill -STOP {pair}; pkill -KILL {pair}"))?;
     kubernetes.wait_until("the end of the failed mount", || {

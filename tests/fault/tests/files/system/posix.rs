@@ -32,7 +32,38 @@ fn each_mount_sees_the_data_of_the_other() -> Result<()> {
     shell(read_only.path(), "prints data cat file; fails Read-only rm file")?;
     read_only.unmount()?;
 
-    fixture.run(&[open_handles, open_flags, appends, sparse_files, mapped_pages, unlinked_files])
+    fixture.run(&[
+        open_handles,
+        open_flags,
+        appends,
+        sparse_files,
+        mapped_pages,
+        unlinked_files,
+        calls_that_ask_for_no_attributes,
+    ])
+}
+
+fn calls_that_ask_for_no_attributes(dir: &Directory) -> Result<()> {
+    dir.shell(
+        r#"
+        python3 - $A/file $B/file <<'END'
+import mmap, os, sys, time
+def write(data):
+    with open(sys.argv[1], 'wb') as file: file.write(data)
+write(b'first')
+held, (out, into) = os.open(sys.argv[2], os.O_RDONLY), os.pipe()
+mapped = mmap.mmap(held, 1, prot=mmap.PROT_READ)
+ways = [lambda: os.sendfile(into, held, 0, 60000), lambda: os.splice(held, into, 60000, 0)]
+for turn, size in enumerate([5, 5, 9000, 20000, 3, 3, 4096, 50000] * 2):
+    # The lease of the open ends meanwhile.
+    if turn == 9: time.sleep(5)
+    data = os.urandom(size)
+    write(data)
+    assert mapped[0] == data[0], turn
+    assert os.read(out, ways[turn % 2]()) == data, turn
+END
+        "#,
+    )
 }
 
 fn names(dir: &Directory) -> Result<()> {
