@@ -39,7 +39,8 @@ pub enum Version {
     /// Chunk requests say for whom they take space. There are requests to shards, and other
     /// carriers than TCP.
     V8 = 8,
-    /// A read may ask the leader to confirm its leadership first.
+    /// A read may ask the leader to confirm its leadership first. The reply to a read may carry the
+    /// block's stored checksum in place of the CRC.
     V9 = 9,
 }
 
