@@ -187,9 +187,10 @@ pub(crate) fn run(command: ExportCommand, output: Output) -> anyhow::Result<()> 
         ExportCommand::Ls(RuntimeDir { runtime_dir }) => {
             let mut found = status::read_every(&runtime_dir)?;
             found.retain(|export| export.kind != Kind::Device);
+            let connections = client_count::Connections::default();
             let listed: Vec<_> = found
                 .iter()
-                .map(|export| ListEntry { export, clients: client_count::count(export) })
+                .map(|export| ListEntry { export, clients: connections.of(export) })
                 .collect();
             output.print(&listed, |_| crate::exports::list(&found, &runtime_dir))
         }

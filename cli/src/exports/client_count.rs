@@ -1,10 +1,12 @@
 //! Counts the clients of an export: the connections to its sockets that the kernel lists.
 //!
-//! Called before an export is stopped. Pure, except that it reads files in `/proc/net`. Must not
-//! know what clients do.
+//! Called to list exports, and before one is stopped. Pure, except that it reads files in
+//! `/proc/net`. Must not know what clients do.
 
 use crate::exports::nbd_client::NbdAddress;
 use crate::exports::nebd::status::{ExportStatus, Kind};
+use std::cell::OnceCell;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -15,36 +17,61 @@ const TCP_CONNECTED: &str = "01";
 
 /// Clients that are connected to `export` now.
 pub(crate) fn count(export: &ExportStatus) -> usize {
-    // The names of other programs' sockets may hold any bytes.
-    let read = |name| {
-        String::from_utf8_lossy(
-            &std::fs::read(Path::new("/proc/net").join(name)).unwrap_or_default(),
-        )
-        .into_owned()
-    };
-    let addresses: Vec<NbdAddress> = match export.kind {
-        Kind::Nbd => export.nbd_addresses().collect(),
-        // The kernel's, which is no client that could notice.
-        Kind::Device => Vec::new(),
-        Kind::Vhost => export.sockets.iter().map(|path| NbdAddress::Unix(path.into())).collect(),
-    };
-    let counts = addresses.iter().map(|address| match address {
-        NbdAddress::Unix(path) => unix(&read("unix"), path),
-        NbdAddress::Tcp(address) if address.is_ipv4() => tcp(&read("tcp"), *address),
-        NbdAddress::Tcp(address) => tcp(&read("tcp6"), *address),
-    });
-    counts.sum()
+    Connections::default().of(export)
 }
 
-/// Connections in `/proc/net/unix` that were accepted at `path`.
-fn unix(table: &str, path: &Path) -> usize {
-    let path = path.to_string_lossy();
-    // "number: references protocol flags type state inode path", and a path may hold blanks.
-    let is_connected = |line: &&str| {
-        line.split_whitespace().nth(5) == Some(UNIX_CONNECTED)
-            && line.ends_with(&format!(" {path}"))
-    };
-    table.lines().filter(is_connected).count()
+/// The connections of this host. Each of the kernel's tables is read once, when it is first needed.
+#[derive(Default)]
+pub(crate) struct Connections {
+    unix: OnceCell<HashMap<String, usize>>,
+    tcp: OnceCell<String>,
+    tcp6: OnceCell<String>,
+}
+
+impl Connections {
+    /// Clients that are connected to `export`.
+    pub(crate) fn of(&self, export: &ExportStatus) -> usize {
+        let addresses: Vec<NbdAddress> = match export.kind {
+            Kind::Nbd => export.nbd_addresses().collect(),
+            // The kernel's, which is no client that could notice.
+            Kind::Device => Vec::new(),
+            Kind::Vhost => export.unix_sockets().map(NbdAddress::Unix).collect(),
+        };
+        addresses.iter().map(|address| self.at(address)).sum()
+    }
+
+    fn at(&self, address: &NbdAddress) -> usize {
+        match address {
+            NbdAddress::Unix(path) => {
+                let counts = self.unix.get_or_init(|| unix(&read("unix")));
+                counts.get(&*path.to_string_lossy()).copied().unwrap_or(0)
+            }
+            NbdAddress::Tcp(address) if address.is_ipv4() => {
+                tcp(self.tcp.get_or_init(|| read("tcp")), *address)
+            }
+            NbdAddress::Tcp(address) => tcp(self.tcp6.get_or_init(|| read("tcp6")), *address),
+        }
+    }
+}
+
+fn read(table: &str) -> String {
+    let bytes = std::fs::read(Path::new("/proc/net").join(table)).unwrap_or_default();
+    // The names of other programs' sockets may hold any bytes.
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// The connections in `/proc/net/unix`, by the path at which they were accepted.
+fn unix(table: &str) -> HashMap<String, usize> {
+    let mut counts = HashMap::new();
+    for line in table.lines() {
+        // "number: references protocol flags type state inode path", and a path may hold blanks.
+        if let Some(start) = line.find(" /")
+            && line.split_whitespace().nth(5) == Some(UNIX_CONNECTED)
+        {
+            *counts.entry(line[start + 1..].to_owned()).or_default() += 1;
+        }
+    }
+    counts
 }
 
 /// Connections in `/proc/net/tcp` or `/proc/net/tcp6` that were accepted at `address`.
