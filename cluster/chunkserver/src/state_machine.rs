@@ -277,6 +277,11 @@ impl Shared {
         (map.is_kept() || changed <= index) && self.last_coded() <= index
     }
 
+    /// An index after which no entry has changed a volume.
+    pub fn last_change_of(&self, volume: spline_types::VolumeId) -> u64 {
+        self.freshness().of_volume(volume)
+    }
+
     /// An index after which no blocks have left their slots for a stripe.
     pub fn last_coded(&self) -> u64 {
         self.freshness().coded

@@ -10,6 +10,7 @@ use crate::store::chunk::{PIECE_BLOCKS, PIECES};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkIndex, ChunkRange, VolumeId};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 const PIECE_BYTES: u32 = PIECE_BLOCKS * CHUNK_BLOCK_BYTES;
 
@@ -53,9 +54,14 @@ impl Freshness {
 
     /// Forgets a deleted volume, which is never written again.
     pub fn forget(&mut self, volume: VolumeId) {
-        let [first, last] =
-            [0, u32::MAX].map(|index| ChunkId { volume, index: ChunkIndex::new(index) });
-        self.chunks.extract_if(first..=last, |_, _| true).for_each(drop);
+        self.chunks.extract_if(chunks_of(volume), |_, _| true).for_each(drop);
+    }
+
+    /// Returns an index after which no entry has changed a volume. It counts a change that was
+    /// undone too.
+    pub fn of_volume(&self, volume: VolumeId) -> u64 {
+        let pieces = self.chunks.range(chunks_of(volume)).flat_map(|(_, pieces)| *pieces);
+        pieces.fold(self.since, u64::max)
     }
 
     /// Returns when the pieces of a chunk were last changed, at the latest.
@@ -68,6 +74,11 @@ impl Freshness {
     pub fn here(&self, chunk: ChunkId) -> PieceIndexes {
         self.of(chunk).map(|index| index.max(self.since))
     }
+}
+
+fn chunks_of(volume: VolumeId) -> RangeInclusive<ChunkId> {
+    let chunk = |index| ChunkId { volume, index: ChunkIndex::new(index) };
+    chunk(0)..=chunk(u32::MAX)
 }
 
 #[cfg(test)]

@@ -100,6 +100,27 @@ async fn diff(copyset: &Copyset, of: u64, older: u64) -> Result<(Vec<u32>, bool)
 }
 
 #[test]
+fn a_write_that_was_discarded_shows_in_the_last_change_but_in_no_diff() {
+    with_a_server(async |_, copyset| {
+        let last_change = async |of: u64| {
+            let range = ChunkRange::new(0, 0).expect("inside");
+            let asked = ChunkCommand { range, ..command(ChunkOp::Diff, snapshot(of), 0) };
+            let answer = ask(copyset, asked, &of.to_le_bytes()).await.expect("answers");
+            u64::from_le_bytes(answer[..].try_into().expect("one number"))
+        };
+        let first = last_change(1).await;
+        assert_eq!(last_change(2).await, first, "a seal is no change");
+
+        write(copyset, era(1), 0, 1).await.expect("writes");
+        let range = ChunkRange::whole();
+        let discard = ChunkCommand { range, ..command(ChunkOp::Discard, era(1), 0) };
+        copyset.execute(discard, Bytes::new()).await.expect("discards");
+        assert_eq!(diff(copyset, 3, 2).await, Ok((Vec::new(), false)));
+        assert!(last_change(3).await > first);
+    });
+}
+
+#[test]
 fn a_diff_has_the_blocks_of_all_eras_between_and_eighths_after_a_rollback() {
     with_a_server(async |_, copyset| {
         let volume = chunk(0).volume;

@@ -40,7 +40,8 @@ impl Copyset {
     }
 
     /// Answers a request for changes or a diff. A sealed snapshot does not change, so the lease
-    /// need not last.
+    /// need not last. From level 8 on, a diff of an empty range asks for the index of the volume's
+    /// last change instead: u64, little-endian.
     pub(super) async fn changes(
         &self,
         command: ChunkCommand,
@@ -56,7 +57,9 @@ impl Copyset {
         self.seal(&command).await?;
 
         let (store, era) = (&self.shared.store, command.view.era);
-        let answer = if command.op == ChunkOp::Diff {
+        let answer = if command.op == ChunkOp::Diff && command.range.length() == 0 {
+            Bytes::copy_from_slice(&self.shared.last_change_of(command.chunk.volume).to_le_bytes())
+        } else if command.op == ChunkOp::Diff {
             let diff = store.diff(command.chunk, base, era).await;
             self.ensure_valid_view(&ChunkCommand {
                 view: View { era: base, ..command.view },

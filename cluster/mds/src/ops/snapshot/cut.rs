@@ -6,7 +6,7 @@
 //! it does after a change of the leader.
 
 use super::cut_coordinator::CutPermit;
-use super::silent_sessions::{COMPARE_LIMIT, PROBE_LIMIT, is_open};
+use super::silent_sessions::{COMPARE_LIMIT, PROBE_LIMIT, SealedPart, is_open};
 use super::{Hold, Orders, Reader, SessionEra, Snapshots, if_found, require_heard, unheard};
 use crate::clock::unix_ms;
 use crate::ops::file_systems;
@@ -309,11 +309,12 @@ impl Snapshots {
         }
 
         let (has_silent_session, until) = (!silent.is_empty(), Instant::now() + COMPARE_LIMIT);
+        let mut sealed = Vec::new();
         if has_silent_session {
             if origin != Origin::Round {
                 return Err(Setback::Silent(silent));
             }
-            self.cut_silent(&silent, &mut cut, until).await?;
+            sealed = self.cut_silent(&silent, &mut cut, until).await?;
         }
 
         self.log(SnapshotCommand::BeginCut(cut.clone())).await?;
@@ -323,7 +324,7 @@ impl Snapshots {
         for hold in steps {
             self.bring(permit, &open, *hold).await?;
         }
-        self.ensure_unwritten(&silent, until).await?;
+        self.ensure_unwritten(&sealed, until).await?;
 
         for part in cut.parts.iter().filter(|part| part.name.is_none()) {
             self.readers.lock().grant(part.id, Reader::Cutter, Instant::now().into_std());
@@ -362,7 +363,7 @@ impl Snapshots {
         silent: &[Part],
         cut: &mut commands::Cut,
         until: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Vec<SealedPart>, Refusal> {
         self.context.metrics.snapshots.attempt("silent");
         self.context.meta_log.peek(|state| {
             if state.level() < Level::UNSERVED_CUTS {
@@ -376,12 +377,12 @@ impl Snapshots {
 
         let first = commands::Cut { parts: silent.to_vec(), ..cut.clone() };
         self.log(SnapshotCommand::BeginCut(first)).await?;
-        self.seal(silent, until).await?;
+        let sealed = self.seal(silent, until).await?;
 
         for part in cut.parts.iter_mut().filter(|part| silent.contains(part)) {
             part.id.era = part.next_era();
         }
-        Ok(())
+        Ok(sealed)
     }
 
     /// Brings all sessions to the next era, with this hold.

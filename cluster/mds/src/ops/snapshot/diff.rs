@@ -6,16 +6,19 @@
 use super::Snapshots;
 use super::diff_client::UNREACHABLE;
 use crate::ops::address_book::{self, PeerAddress};
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use spline_metadata::MetaState;
+use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
 use spline_types::geometry::{locate, segment_of};
 use spline_types::limits::{CHUNK_BYTES, DIFF_CHUNKS, SEGMENT_BYTES};
 use spline_types::ordered::set_of;
 use spline_types::{
-    ChunkCommand, ChunkDiff, ChunkId, ChunkOp, ChunkRange, CopysetId, Epoch, Era, Fault, FenceTag,
-    Invalid, Level, SegmentIndex, Seq, SnapshotName, View, VolumeId, VolumeName,
+    ChunkCommand, ChunkDiff, ChunkId, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era,
+    Fault, FenceTag, Invalid, Level, SegmentIndex, Seq, SnapshotName, View, VolumeId, VolumeName,
 };
+use spline_wire::clone_payloads::decode_diff;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -165,12 +168,37 @@ impl Snapshots {
         older: Era,
         newer: Era,
     ) -> Result<Vec<ChunkDiff>, Fault> {
+        let answer = self.ask_for_diff(copyset, first, ChunkRange::whole(), older, newer).await?;
+        decode_diff(&answer).map_err(|_| Fault::Internal)
+    }
+
+    /// Has a copyset seal a snapshot, and tell the index in its log after which the volume has not
+    /// changed. Asks each member at most once.
+    pub(super) async fn last_change(
+        &self,
+        copyset: CopysetId,
+        SnapshotId { volume, era }: SnapshotId,
+    ) -> Result<u64, Fault> {
+        let first = ChunkId { volume, index: ChunkIndex::default() };
+        let empty = ChunkRange::new(0, 0).ok_or(Fault::Internal)?;
+        let answer = self.ask_for_diff(copyset, first, empty, era, era).await?;
+        answer[..].try_into().map(u64::from_le_bytes).map_err(|_| Fault::Internal)
+    }
+
+    async fn ask_for_diff(
+        &self,
+        copyset: CopysetId,
+        first: ChunkId,
+        range: ChunkRange,
+        older: Era,
+        newer: Era,
+    ) -> Result<Bytes, Fault> {
         let cluster = self.context.meta_log.peek(|state| state.cluster().to_owned());
         let command = ChunkCommand {
             copyset,
             chunk: first,
             op: ChunkOp::Diff,
-            range: ChunkRange::whole(),
+            range,
             fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
             view: View { era: newer, snapshot: true, layered: false },
         };

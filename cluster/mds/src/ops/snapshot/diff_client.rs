@@ -6,9 +6,8 @@
 use crate::ops::address_book::PeerAddress;
 use bytes::Bytes;
 use spline_types::lock::Mutex;
-use spline_types::{ChunkCommand, ChunkDiff, ChunkserverId, Era, Fault, Unavailable};
+use spline_types::{ChunkCommand, ChunkserverId, Era, Fault, Unavailable};
 use spline_wire::chunk_messages::{Reply, encode_request};
-use spline_wire::clone_payloads::decode_diff;
 use spline_wire::{Caller, Greeting, Identity, Kind, Party};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -35,14 +34,14 @@ impl Default for DiffClient {
 }
 
 impl DiffClient {
-    /// Makes one attempt. Only the copyset's leader answers.
+    /// Makes one attempt, and returns the answer's payload. Only the copyset's leader answers.
     pub(super) async fn ask(
         &self,
         cluster: &str,
         server: &PeerAddress,
         command: &ChunkCommand,
         older: Era,
-    ) -> Result<Vec<ChunkDiff>, Fault> {
+    ) -> Result<Bytes, Fault> {
         let deadline = Instant::now() + ATTEMPT_LIMIT;
         let caller = timeout_at(deadline, self.caller(cluster, server)).await;
         let caller = caller.ok().flatten().ok_or(UNREACHABLE)?;
@@ -57,7 +56,7 @@ impl DiffClient {
         })?;
 
         Reply::decode(&frame.meta).map_err(|_| Fault::Internal)?.result?;
-        decode_diff(&frame.payload).map_err(|_| Fault::Internal)
+        Ok(frame.payload)
     }
 
     async fn caller(&self, cluster: &str, server: &PeerAddress) -> Option<Caller> {

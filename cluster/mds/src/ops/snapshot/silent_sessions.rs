@@ -2,8 +2,9 @@
 //!
 //! Such a gateway may only be cut off from the metadata servers, so it keeps its session. Its
 //! volume is cut twice instead: the copysets seal one snapshot before the other volumes are cut,
-//! and one afterwards. If both are equal, that is what the volume had at the moment of the cut
-//! (`cut_is_a_point`). Whatever the gateway writes later counts in a newer era.
+//! and one afterwards. If no copyset has logged a change in between, that is what the volume had at
+//! the moment of the cut (`cut_is_a_point`). Whatever the gateway writes later counts in a newer
+//! era.
 //!
 //! The same holds for a file server. What it has not committed is then missing from the point, as
 //! after a power cut.
@@ -21,7 +22,7 @@ use spline_metadata::record::mirrors::Role;
 use spline_metadata::record::snapshots::SnapshotId;
 use spline_metadata::refusal::Refusal;
 use spline_types::limits::{DIFF_CHUNKS, SEGMENT_CHUNKS};
-use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Era, Fault, VolumeId};
+use spline_types::{ChunkId, ChunkIndex, CopysetId, Epoch, Era, Fault, Level, VolumeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -34,6 +35,15 @@ pub(super) const COMPARE_LIMIT: Duration = Duration::from_secs(10);
 /// Longest wait of an allocation for the era of its session. The gateway then asks again.
 const ERA_LIMIT: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// From this level on, copysets tell the position of a volume's last change.
+const CHANGE_POSITIONS: Level = Level::READ_POSITIONS;
+
+/// A snapshot that its copysets have sealed without its gateway.
+pub(super) struct SealedPart {
+    part: Part,
+    /// The index of the volume's last change in the log of each copyset, just after the seal.
+    last_changes: BTreeMap<CopysetId, u64>,
+}
 
 /// The newest session of each mirrored volume that has reported, with its era.
 pub(super) type ReachedEras = BTreeMap<VolumeId, (Epoch, Era)>;
@@ -104,24 +114,45 @@ impl Snapshots {
     }
 
     /// Seals snapshots that are being cut, in all copysets.
-    pub(super) async fn seal(&self, parts: &[Part], until: Instant) -> Result<(), Refusal> {
-        for Part { id, .. } in parts {
+    pub(super) async fn seal(
+        &self,
+        parts: &[Part],
+        until: Instant,
+    ) -> Result<Vec<SealedPart>, Refusal> {
+        let mut sealed = Vec::new();
+        for part in parts {
+            let id = part.id;
             let mut starts = self.context.meta_log.peek(|state| diff_starts(state, id.volume));
-            starts.values_mut().for_each(|all| all.truncate(1));
-            self.is_equal(*id, id.era, &starts, until).await?;
+            let mut last_changes = BTreeMap::new();
+            if self.context.meta_log.peek(|state| state.level() >= CHANGE_POSITIONS) {
+                last_changes = self.last_changes(id, starts.into_keys().collect(), until).await?;
+            } else {
+                starts.values_mut().for_each(|all| all.truncate(1));
+                self.is_equal(id, id.era, &starts, until).await?;
+            }
+            sealed.push(SealedPart { part: part.clone(), last_changes });
         }
-        Ok(())
+        Ok(sealed)
     }
 
-    /// Seals the snapshots that follow these, and checks that nothing has changed in between.
+    /// Seals the snapshots that follow these, and checks that nothing has changed in between. The
+    /// diff misses a write that was discarded again, and the positions miss a change between the
+    /// first seal and its answer, so both are compared.
     pub(super) async fn ensure_unwritten(
         &self,
-        sealed: &[Part],
+        sealed: &[SealedPart],
         until: Instant,
     ) -> Result<(), Refusal> {
-        for part in sealed {
+        for SealedPart { part, last_changes: before } in sealed {
             let starts = self.context.meta_log.peek(|state| diff_starts(state, part.id.volume));
-            if !self.is_equal(part.id, part.next_era(), &starts, until).await? {
+            let is_equal = self.is_equal(part.id, part.next_era(), &starts, until).await?;
+            let next = SnapshotId { era: part.next_era(), ..part.id };
+            let after = self.last_changes(next, before.keys().copied().collect(), until).await?;
+
+            // Another replica may answer with an older index than the first one did.
+            let has_changed =
+                after.iter().any(|(copyset, index)| Some(index) > before.get(copyset));
+            if !is_equal || has_changed {
                 return Err(Refusal::in_use(format!(
                     "a gateway does not reach the metadata servers, but its guest still writes; \
                      repair that connection, or stop the guest: name={}",
@@ -130,6 +161,29 @@ impl Snapshots {
             }
         }
         Ok(())
+    }
+
+    async fn last_changes(
+        &self,
+        id: SnapshotId,
+        copysets: Vec<CopysetId>,
+        until: Instant,
+    ) -> Result<BTreeMap<CopysetId, u64>, Refusal> {
+        let mut questions = Vec::new();
+        for copyset in &copysets {
+            questions.push(self.last_change_in(*copyset, id));
+        }
+        let indexes = self.await_answers(id, questions, until).await?;
+        Ok(copysets.into_iter().zip(indexes).collect())
+    }
+
+    async fn last_change_in(&self, copyset: CopysetId, id: SnapshotId) -> Result<u64, Fault> {
+        loop {
+            match self.last_change(copyset, id).await {
+                Err(Fault::Unavailable(_)) => sleep(RETRY_PAUSE).await,
+                answer => return answer,
+            }
+        }
     }
 
     async fn is_equal(
@@ -143,9 +197,17 @@ impl Snapshots {
         for (copyset, starts) in starts {
             questions.push(self.is_equal_in(*copyset, older, newer, starts));
         }
+        Ok(!self.await_answers(older, questions, until).await?.contains(&false))
+    }
 
+    async fn await_answers<T>(
+        &self,
+        id: SnapshotId,
+        questions: Vec<impl Future<Output = Result<T, Fault>>>,
+        until: Instant,
+    ) -> Result<Vec<T>, Refusal> {
         let why = match timeout_at(until, try_join_all(questions)).await {
-            Ok(Ok(answers)) => return Ok(!answers.contains(&false)),
+            Ok(Ok(answers)) => return Ok(answers),
             Ok(Err(fault)) => fault.to_string(),
             Err(_) => "no answer in time".to_owned(),
         };
@@ -153,7 +215,7 @@ impl Snapshots {
             "a gateway does not answer, and the copysets do not tell whether its guest still \
              writes ({why}); see spline cluster status, and whether the metadata servers may \
              connect to chunkservers: name={}",
-            self.context.meta_log.peek(|state| state.title(older))
+            self.context.meta_log.peek(|state| state.title(id))
         )))
     }
 
