@@ -519,6 +519,8 @@ impl Cluster {
             orders.full_tenants.retain(|id| !self.context.mirrors().is_freeing(state, *id, now));
 
             let is_freeing = heartbeat_reply::is_freeing(state, &topology, from.id, &orders, now);
+            let is_freeing =
+                is_freeing || heartbeat_reply::frees_snapshots(state, &topology, from.id, now);
             topology.note_freeing(from.id, is_freeing, now);
             Orders { freeing: topology.freeing(now), ..orders }
         });

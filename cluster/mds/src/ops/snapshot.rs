@@ -7,7 +7,8 @@
 //! `cut_coordinator`; `silent_sessions` does without a gateway. `clone` makes clones, `list` shows
 //! snapshots, `diff` compares two with the `diff_client`, `reader_leases` has the leases of those
 //! who read one.
-//! `cleanup` removes what nobody needs and gives orders to copysets.
+//! `cleanup` removes what nobody needs and gives orders to copysets; `temporary_data` tells
+//! where that is about to free space.
 //! [`crate::metrics::snapshots`] has the metrics.
 
 mod cleanup;
@@ -19,12 +20,14 @@ mod diff_client;
 mod list;
 mod reader_leases;
 mod silent_sessions;
+mod temporary_data;
 
 pub(crate) use cut::Origin;
 pub(crate) use cut_coordinator::{Hold, Orders, SessionEra};
 pub(crate) use diff::{DiffPage, DiffQuery};
 pub(crate) use list::SnapshotInfo;
 pub(crate) use reader_leases::Reader;
+pub(crate) use temporary_data::has_temporary_data;
 
 use crate::ops::context::Context;
 use crate::ops::file_systems;

@@ -245,6 +245,23 @@ pub(crate) fn is_freeing(
     has_stale_data && present.fold(0, u64::saturating_add) < fill.limit.min(fill.used)
 }
 
+/// Whether a disk that guests could fill soon holds snapshots that are about to be given up. A
+/// copyset without a leader gives up nothing.
+pub(crate) fn frees_snapshots(
+    state: &MetaState,
+    topology: &Topology,
+    id: ChunkserverId,
+    now: Instant,
+) -> bool {
+    if topology.fill(id, now).is_none_or(|fill| fill.room() >= LITTLE_ROOM_BYTES) {
+        return false;
+    }
+    let replicas = state.copysets_of(id).map(|(copyset, _)| copyset);
+    let copysets = replicas.chain(state.shards_of(id).map(|(copyset, _)| copyset));
+    let led = copysets.filter(|copyset| topology.leader(*copyset, now).is_some());
+    crate::ops::snapshot::has_temporary_data(state, &led.collect())
+}
+
 /// What a leader must do now for a change. A chunkserver holds only one replica of a copyset, so if
 /// the new one goes where the old one still is, that is first removed and then deleted.
 pub(crate) fn next_step(

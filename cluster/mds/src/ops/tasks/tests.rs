@@ -233,6 +233,28 @@ fn a_deleted_volume_takes_its_flatten_and_schedules_along_but_its_backup_goes_on
 }
 
 #[test]
+fn guests_wait_for_the_snapshot_of_a_backup_until_its_copysets_have_dropped_it() {
+    let mut lab = Lab::new();
+    let has_data = |lab: &Lab, copyset| {
+        crate::ops::snapshot::has_temporary_data(&lab.state, &[copyset].into())
+    };
+    lab.cut(VOLUME, "own");
+    assert!(!has_data(&lab, SET), "a named snapshot is its user's");
+
+    lab.back_up("b");
+    assert!(has_data(&lab, SET) && !has_data(&lab, CopysetId::new(2)));
+    assert_eq!(lab.work(done()), Stage::Done);
+    assert!(has_data(&lab, SET), "it is not collected yet");
+    lab.change(SnapshotCommand::GarbageCollect(lab.state.snapshots().loose().collect()));
+    assert!(has_data(&lab, SET), "the copyset has yet to hear of that");
+
+    let orders = lab.state.snapshots().orders_for(SET);
+    let done = orders.map(|(volume, it)| Done { volume, order: it.clone(), copysets: vec![SET] });
+    lab.change(SnapshotCommand::Done(done.collect()));
+    assert!(!has_data(&lab, SET));
+}
+
+#[test]
 fn a_restore_that_was_broken_off_loses_its_pin_and_can_not_go_on() {
     let mut lab = Lab::new();
     lab.log(Release(lab.state.task_table().last()));
