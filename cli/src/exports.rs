@@ -16,6 +16,7 @@ pub(crate) mod vhost_disk;
 
 use crate::flags;
 use crate::flags::value::VOLUME_BYTES_MAX;
+use crate::ui::exit_status::Refusal;
 use crate::ui::output::table;
 use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
@@ -41,6 +42,8 @@ pub(crate) const SERVE_LIMIT: Duration = Duration::from_secs(20);
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// Longest wait for the greeting of an existing export.
 const GREET_LIMIT: Duration = Duration::from_secs(5);
+/// Longest wait for the client of a previous nebd. QEMU tries to reconnect at least every 16 s.
+const RETURN_LIMIT: Duration = Duration::from_secs(20);
 
 /// An export that was stopped.
 #[derive(Serialize)]
@@ -136,10 +139,27 @@ pub(crate) fn start(
     reach: Exposure,
 ) -> anyhow::Result<(NebdSpec, ExportStatus)> {
     let spec = spec(args, listen)?;
-    let export = match serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+    let kind = spec.listen.kind();
+    // A device stays lost until it is unmapped.
+    let is_stale = |export: &ExportStatus| export.is_lost() && kind != Kind::Device;
+    let mut export = match serving(kind, &spec.volume, &spec.runtime_dir, SERVE_LIMIT)? {
+        Some(found) if is_stale(&found) => found,
         Some(found) => same(found, &spec)?,
         None => start_anew(&spec, reach)?,
     };
+    if is_stale(&export) {
+        ensure!(
+            !has_or_gets_clients(&export, &spec.runtime_dir),
+            Refusal::InUse(format!(
+                "export has lost its volume but still has a client, end that client first: \
+                 volume={} pid={}",
+                spec.volume, export.pid
+            ))
+        );
+        remove(kind, &spec.volume, &spec.runtime_dir)?;
+        export = start_anew(&spec, reach)?;
+    }
+
     let tcp = export.nbd_addresses().find(|address| matches!(address, NbdAddress::Tcp(_)));
     let listen = match (spec.listen, tcp) {
         // The chosen port replaces port 0.
@@ -149,6 +169,20 @@ pub(crate) fn start(
         (listen, _) => listen,
     };
     Ok((NebdSpec { listen, ..spec }, export))
+}
+
+/// Whether an export has a client. One that the end of the previous nebd has cut off gets some time
+/// to return: if the export were replaced, that client would get the volume as if it were new.
+fn has_or_gets_clients(export: &ExportStatus, runtime_dir: &Path) -> bool {
+    let wait = Wait::at_most(RETURN_LIMIT);
+    while client_count::count(export) == 0 {
+        let may_return = export.alive
+            && status::expects_clients(runtime_dir, export.kind, &export.volume) == Some(true);
+        if !may_return || !wait.goes_on_blocking() {
+            return false;
+        }
+    }
+    true
 }
 
 fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> {
@@ -180,6 +214,14 @@ fn start_anew(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> 
     if let Some(found) = serving(spec.listen.kind(), &spec.volume, &spec.runtime_dir, SERVE_LIMIT)?
     {
         return same(found, spec);
+    }
+
+    // A block device outlives its processes, and its nebd knows whether it is new.
+    let kind = spec.listen.kind();
+    if kind != Kind::Device
+        && status::expects_clients(&spec.runtime_dir, kind, &spec.volume) == Some(false)
+    {
+        status::forget_session(&spec.runtime_dir, kind, &spec.volume)?;
     }
 
     // Without this, an interrupted command could leave a process that nobody knows of.
@@ -376,7 +418,7 @@ pub(crate) fn remove(
     status::forget(&export).with_context(|| {
         format!("can not remove the status file: path={}", export.file.display())
     })?;
-    status::forget_turn(runtime_dir, kind, volume)?;
+    status::forget_session(runtime_dir, kind, volume)?;
     Ok(RemovedExport { volume: volume.to_owned(), pid, clients })
 }
 

@@ -280,6 +280,11 @@ impl Config {
         self.link_socket.with_added_extension("aliases")
     }
 
+    /// The file with the export that has written each volume last, likewise.
+    pub fn last_writers_file(&self) -> PathBuf {
+        self.link_socket.with_added_extension("writers")
+    }
+
     /// The id under which sessions are opened: the configured one, or host name and link socket.
     pub fn effective_id(&self) -> String {
         if !self.id.is_empty() {

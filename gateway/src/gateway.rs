@@ -11,6 +11,7 @@ use crate::engine::buffer::BufferPool;
 use crate::engine::{Engines, Opener};
 use crate::link::Links;
 use crate::link::event_loops::EventLoops;
+use crate::link::last_writers::LastWriters;
 use crate::link::listener::Listener;
 use crate::metrics::{self, Metrics};
 use crate::mover::Mover;
@@ -98,6 +99,7 @@ fn new_links(
         refusals: Default::default(),
         registry: Arc::new(Registry::new(engines, limits, Arc::clone(&counts), leaving)),
         aliases: Aliases::at(config.alias_file()),
+        last_writers: LastWriters::at(config.last_writers_file()),
         metrics: counts,
         buffers,
         loops,

@@ -13,6 +13,7 @@
 mod control;
 pub(crate) mod event_loops;
 mod hello;
+pub(crate) mod last_writers;
 mod lent_file;
 pub(crate) mod listener;
 pub(crate) mod memory_regions;
@@ -28,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::session::PartedSocket;
 use crate::session::aliases::Aliases;
 pub(crate) use crate::session::frozen_link::LinkFacts;
+use crate::session::peer::Arrival;
 use crate::session::registry::Registry;
 use crate::session::{Access, Caller, Membership, Order, Session};
 use event_loops::EventLoops;
@@ -53,6 +55,7 @@ const FAREWELL_LIMIT: Duration = Duration::from_millis(500);
 pub(crate) struct Links {
     pub(crate) registry: Arc<Registry>,
     pub(crate) aliases: Aliases,
+    pub(crate) last_writers: last_writers::LastWriters,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) buffers: BufferPool,
     pub(crate) loops: EventLoops,
@@ -211,7 +214,8 @@ fn rejoin(socket: OwnedFd, facts: LinkFacts, session: &Arc<Session>) -> io::Resu
     let stream = std::os::unix::net::UnixStream::from(socket);
     stream.set_nonblocking(true)?;
     let socket = Arc::new(stream.as_fd().try_clone_to_owned()?);
-    let process = hello::process_of(&UnixStream::from_std(stream.try_clone()?)?);
+    let probe = UnixStream::from_std(stream.try_clone()?)?;
+    let process = Some(hello::peer_of(&probe, facts.instance, Arrival::Returning));
     // Other writers were checked when the link began.
     let access = Access { process, writes: !facts.read_only, shared: true };
     let caller = Caller { instance: facts.instance, access, socket: Some(&socket), ring: true };

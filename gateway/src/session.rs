@@ -12,6 +12,7 @@ pub(crate) mod aliases;
 pub(crate) mod frozen_link;
 mod lifecycle;
 mod loans;
+pub(crate) mod peer;
 pub(crate) mod registry;
 pub(crate) mod repeater;
 pub(crate) mod throttle;
@@ -24,6 +25,7 @@ use frozen_link::Freeze;
 use futures_util::future::BoxFuture;
 use lifecycle::Lifecycle;
 pub(crate) use loans::Loans;
+use peer::Peer;
 use rustix::event::{PollFd, PollFlags, poll};
 use spline_link::InstanceId;
 use spline_types::lock::Mutex;
@@ -114,9 +116,8 @@ pub(crate) enum Order {
 /// What a link may do with its volume, and for which process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Access {
-    /// The process at the other end, as the kernel reports it. `None` if it is in another pid
-    /// namespace, where the kernel has no number for it here.
-    pub(crate) process: Option<i32>,
+    /// The process at the other end; `None` for a member within this process.
+    pub(crate) process: Option<Peer>,
     /// The link may modify the volume.
     pub(crate) writes: bool,
     /// Its clients know that others write too, or it is no longer known whether they do.
@@ -260,8 +261,8 @@ impl Session {
         let ours = access.process.filter(|_| alone)?;
         let members = self.members.lock();
         let others = members.now.values().filter(|member| {
-            let process = member.access.process;
-            member.access.writes && process.is_some_and(|it| it != ours) && !member.has_hung_up()
+            let is_other = member.access.process.is_some_and(|it| ours.differs_from(&it));
+            member.access.writes && is_other && !member.has_hung_up()
         });
         others.map(|member| member.access).min_by_key(|access| access.shared)
     }

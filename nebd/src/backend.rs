@@ -8,8 +8,8 @@ pub mod export_info;
 pub mod inflight;
 pub(crate) mod lent_file;
 pub mod link;
+pub mod session_record;
 pub(crate) mod status_file;
-pub mod takeover;
 
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
@@ -104,11 +104,6 @@ impl<T: Transport, K> Backend<T, K> {
     /// Gives it a link, unless it has one.
     pub fn join(&mut self, link: impl FnOnce() -> Link) {
         self.link.get_or_insert_with(link);
-    }
-
-    /// Opens the volume anew after it was lost.
-    pub fn reopen(&mut self, now: Instant) {
-        self.link.iter_mut().for_each(|link| link.reopen(now));
     }
 
     /// Whether the link is up.

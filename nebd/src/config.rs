@@ -6,6 +6,7 @@
 use crate::sys::user_switch::Account;
 use anyhow::{Context, Error, bail, ensure};
 use serde::{Deserialize, Serialize};
+use spline_export::record::KnownSession;
 use spline_export::status::Kind;
 use spline_nbd_device::Device;
 use spline_process::config::{address, duration, path};
@@ -448,17 +449,6 @@ impl ExportConfig {
 fn default_threads(queues: u16) -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     queues.min(THREADS_DEFAULT_MAX).min(u16::try_from(cores).unwrap_or(u16::MAX))
-}
-
-/// What the kernel knows of a volume: its page cache, and requests that it sends again. They are of
-/// no use any more once another host has written the volume, or another volume has its name. So
-/// each nebd tells the supervisor, and learns it from the supervisor when it starts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KnownSession {
-    /// The session's epoch.
-    pub epoch: u64,
-    /// The volume's identity, in two numbers.
-    pub identity: (u64, u64),
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use spline_link::{
 };
 use spline_types::Epoch;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
@@ -148,7 +149,7 @@ impl Nebd {
             let mut hello = export.hello();
             hello.features |= FEATURE_RING;
             let link = Link::new(export.gateway_socket.clone(), hello, now)
-                .sharing(resources.takeover.clone());
+                .sharing(Arc::clone(&resources.record));
             let volume = Volume {
                 export: export.shown(),
                 // No limit for data is set here: the budget hands out the memory for it.

@@ -1,7 +1,9 @@
 //! Starts and stops the export of a guest, whatever an earlier guest or migration has left.
 //!
 //! Called by `spline export` and by libvirt's hook. Invariant: an export with clients is never
-//! replaced. They would reconnect, and a guest that has lost its volume would write to it again.
+//! replaced, also if they have yet to return to a restarted nebd. They would reconnect, and a guest
+//! that has lost its volume would write to it again.
+//!
 //! Must not know: libvirt, the names of units.
 
 use super::process_settings::ProcessSettings;
@@ -91,8 +93,24 @@ pub(crate) fn start(
         unit: Unit::started(kind, volume, runtime_dir).map(|unit| unit.name()),
     };
 
+    // The clients of a nebd that has ended may still run, so its successor resumes the session.
+    if status::expects_clients(runtime_dir, kind, volume) == Some(true)
+        && super::serving(kind, volume, runtime_dir, SERVE_LIMIT)?.is_none()
+    {
+        let resumed = launch(spec, reach)?;
+        if !resumed.is_lost() && !spec.migrate {
+            return Ok(running(resumed, true));
+        }
+    }
+
     if let Some(found) = status_of(kind, volume, runtime_dir)? {
-        match decide(&found, client_count::count(&found) > 0, spec.migrate, guest) {
+        let decision = match decide(&found, client_count::count(&found) > 0, spec.migrate, guest) {
+            Decision::Replace if super::has_or_gets_clients(&found, runtime_dir) => {
+                decide(&found, true, spec.migrate, guest)
+            }
+            decision => decision,
+        };
+        match decision {
             Decision::Keep => {
                 // libvirt's hook has no --shared, and takes such an export as it is.
                 let shared = spec.shared || ProcessSettings::of(&found).is_some_and(|it| it.shared);
@@ -109,15 +127,21 @@ pub(crate) fn start(
     }
 
     end(kind, volume, runtime_dir)?;
-    // The service has a user of its own.
-    let served = match Unit::installed(kind, volume, runtime_dir).filter(|_| spec.user.is_none()) {
-        Some(unit) => unit.start(spec, reach),
-        None => super::start_anew(spec, reach),
-    };
+    let served = launch(spec, reach);
     if served.is_err() {
         end(kind, volume, runtime_dir)?;
     }
     Ok(running(served?, true))
+}
+
+/// Starts a nebd, and waits until it listens.
+fn launch(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> {
+    let unit = Unit::installed(spec.listen.kind(), &spec.volume, &spec.runtime_dir);
+    // The service has a user of its own.
+    match unit.filter(|_| spec.user.is_none()) {
+        Some(unit) => unit.start(spec, reach),
+        None => super::start_anew(spec, reach),
+    }
 }
 
 /// Makes sure that the volume is not exported in this way. Returns whether it was.
@@ -180,7 +204,7 @@ pub(crate) fn start_at_boot(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<
     Ok(running)
 }
 
-/// Also removes the files of a dead nebd, from which the next one would continue an old migration.
+/// Also removes the files of a dead nebd, from which the next one would resume its session.
 fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
     let had_unit =
         Unit::started(kind, volume, runtime_dir).map(|unit| unit.stop()).transpose()?.is_some();
@@ -189,7 +213,7 @@ fn end(kind: Kind, volume: &str, runtime_dir: &Path) -> anyhow::Result<bool> {
     if is_left {
         super::remove(kind, volume, runtime_dir)?;
     }
-    status::forget_turn(runtime_dir, kind, volume)?;
+    status::forget_session(runtime_dir, kind, volume)?;
     Ok(had_unit || is_left)
 }
 

@@ -7,6 +7,7 @@ use super::{Ending, Links, predecessors_ended, unexpected_end};
 use crate::engine::{Content, OpenError, OpenMode, OpenOptions};
 use crate::session::aliases::NumberedAlias;
 use crate::session::frozen_link::LinkFacts;
+use crate::session::peer::{Arrival, Peer};
 use crate::session::registry::one_writer;
 use crate::session::{Access, Caller, Membership};
 use spline_link::hello::{HELLO_BYTES_MAX, HELLO_FIXED_BYTES, HELLO_VERSIONS_BYTES};
@@ -14,8 +15,8 @@ use spline_link::ring::memfd::RING_FDS;
 use spline_link::ring::{GatewayRing, Position, RingFds};
 use spline_link::{
     Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
-    FEATURE_WAITS, Hello, LinkError, LinkVersion, Loan, LoanProof, Mode, Refusal, Refused,
-    VolumeTraits, Welcome, fd_passing,
+    FEATURE_WAITS, Hello, Identity, InstanceId, LinkError, LinkVersion, Loan, LoanProof, Mode,
+    Refusal, Refused, VolumeTraits, Welcome, fd_passing, owner_pid,
 };
 use spline_types::limits::REQUEST_BYTES_MAX;
 use std::io;
@@ -92,7 +93,7 @@ pub(super) async fn greet(
             let carrier = carrier(&hello, version, fds);
             let ring = matches!(carrier, Carrier::Ring(..));
             let access = Access {
-                process: process_of(stream),
+                process: Some(peer_of(stream, hello.instance, Arrival::of(&hello))),
                 writes: !hello.read_only,
                 shared: hello.features & FEATURE_SHARED != 0,
             };
@@ -100,7 +101,11 @@ pub(super) async fn greet(
             match join(&hello, shown.as_ref(), caller, links).await {
                 Ok((mut membership, alias)) => {
                     membership.predecessors_dropped_queues().await;
-                    match lend(&mut membership, &hello, version, access, shown).await {
+                    let lent = match ensure_last_writer(&membership, &hello, links) {
+                        Ok(()) => lend(&mut membership, &hello, version, access, shown).await,
+                        Err(error) => Err(refused(error)),
+                    };
+                    match lent {
                         Ok(None) => Ok((membership, alias, version, carrier, None)),
                         Ok(Some(lent)) => {
                             Ok((membership, alias, version, Carrier::Lent, Some(lent)))
@@ -142,6 +147,9 @@ pub(super) async fn greet(
     if let Some(alias) = alias {
         alias.translate(&mut accepted);
     }
+    if let Some(volume) = written_alone(&membership, &hello, accepted.identity) {
+        links.last_writers.record(&volume, hello.instance);
+    }
     if !send_with(stream, &Welcome::Accepted(accepted), lent.and_then(Lent::into_loan)).await {
         warn!(volume = %hello.volume, "welcome did not reach nebd");
         let session = Arc::clone(&membership.session);
@@ -155,14 +163,41 @@ pub(super) async fn greet(
     Some(AcceptedHello { membership, facts, carrier })
 }
 
-/// The process at the other end of a link, see [`Access::process`].
-pub(super) fn process_of(stream: &UnixStream) -> Option<i32> {
-    stream
-        .peer_cred()
-        .ok()?
-        .pid()
-        .filter(|process| *process > 0)
-        .map(|peer| spline_link::owner_pid::of(stream.as_fd(), peer))
+/// The process at the other end of a link.
+pub(super) fn peer_of(stream: &UnixStream, instance: InstanceId, arrival: Arrival) -> Peer {
+    let connected = stream.peer_cred().ok().and_then(|it| it.pid()).filter(|pid| *pid > 0);
+    Peer {
+        pid: connected.map(|pid| owner_pid::of(stream.as_fd(), pid)),
+        own_pid: owner_pid::in_own_namespace(stream.as_fd()),
+        instance,
+        arrival,
+    }
+}
+
+/// If the link expects to be the only writer, the identities of its volume: the one that nebd
+/// knows, and that of the session.
+fn written_alone(membership: &Membership, hello: &Hello, known: Identity) -> Option<[Identity; 2]> {
+    let engine = &membership.session.engine;
+    let is_alone = !hello.read_only && hello.features & FEATURE_SHARED == 0;
+    let traits = engine.traits();
+    (is_alone && !traits.read_only && !engine.waits()).then_some([known, traits.identity])
+}
+
+/// Refuses a restarted nebd if another export of this host has written its volume meanwhile.
+fn ensure_last_writer(
+    membership: &Membership,
+    hello: &Hello,
+    links: &Links,
+) -> Result<(), OpenError> {
+    // An export that has only waited so far was never the last writer.
+    if Arrival::of(hello) == Arrival::Restarted
+        && hello.features & FEATURE_WAITS == 0
+        && let Some(known) = hello.identity
+        && let Some(volume) = written_alone(membership, hello, known)
+    {
+        return links.last_writers.ensure_last(&hello.volume, &volume, hello.instance);
+    }
+    Ok(())
 }
 
 /// How nebd has borrowed the volume's file.

@@ -418,6 +418,7 @@ impl Links {
         Arc::new(Self {
             refusals: Default::default(),
             aliases: Default::default(),
+            last_writers: Default::default(),
             registry: Arc::new(Registry::new(Box::new(opener), limits, metrics.clone(), leaving)),
             metrics,
             buffers: BufferPool::new(),

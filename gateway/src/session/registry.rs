@@ -13,6 +13,7 @@ use crate::clock::monotonic_ns;
 use crate::engine::{Content, Engine, OpenError, OpenMode, OpenOptions, Opener, path_of, replaced};
 use crate::metrics::Metrics;
 use crate::session::admission::Admission;
+use crate::session::peer::Arrival;
 use crate::session::{Access, Caller, Loans, Membership, Session};
 use crate::session::{MemberKind, PartedSocket};
 use futures_util::FutureExt;
@@ -652,17 +653,22 @@ fn ensure_no_nvme_export(
 
 /// Refuses a new link that would write a volume that another process of this host writes already:
 /// two guests that mount one volume destroy its file system. A link that resumes belongs to a guest
-/// that already uses the disk, and is served in any case.
+/// that already uses the disk, and is served in any case, unless its nebd was restarted.
 pub(crate) fn one_writer(open: &Session, resumes: bool, access: Access) -> Result<(), OpenError> {
     let Some(Access { process: Some(other), shared, .. }) = open.other_writer(access) else {
         return Ok(());
     };
     let volume = &open.name;
-    if !resumes {
+    if access.process.is_some_and(|ours| ours.replaces(&other)) {
+        return Err(OpenError::Unavailable(format!(
+            "the previous nebd of this export, {other}, has not ended yet: volume={volume}"
+        )));
+    }
+    if !resumes || access.process.is_some_and(|ours| ours.arrival == Arrival::Restarted) {
         return Err(OpenError::Held(format!(
-            "already exported for writing by process {other}: volume={volume}; add --read-only to \
-             look at it, stop that one, or use --shared if the clients know of one another, as \
-             those of a cluster file system do"
+            "already exported for writing by {other}: volume={volume}; add --read-only to look at \
+             it, stop that one, or use --shared if the clients know of one another, as those of a \
+             cluster file system do"
         )));
     }
     // A file is lent to the other one only after this process has returned it.
@@ -671,8 +677,8 @@ pub(crate) fn one_writer(open: &Session, resumes: bool, access: Access) -> Resul
         // meanwhile.
         error!(
             %volume,
-            process = access.process,
-            other,
+            process = access.process.and_then(|ours| ours.pid),
+            other = other.pid,
             "two processes write one volume, stop one of them at once"
         );
     }

@@ -16,18 +16,19 @@ pub(crate) mod lent_file;
 mod tests;
 
 use crate::backend::inflight::Limits;
-use crate::backend::takeover::Takeover;
-use crate::config::KnownSession;
+use crate::backend::session_record::SessionRecord;
 use crate::sandbox::porter::{self, Answer};
 use crate::sys::poller::Poller;
 use crate::sys::socket;
 use rustix::event::epoll::EventFlags;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use spline_export::record::KnownSession;
 use spline_link::ring::NebdRing;
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_WAITS, Header,
-    Hello, LinkError, Loan, LoanProof, Message, Mode, Refusal, Refused, Welcome, fd_passing,
+    Accepted, FEATURE_CHANGES, FEATURE_FIRST_LINK, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING,
+    FEATURE_WAITS, Header, Hello, LinkError, Loan, LoanProof, Message, Mode, Refusal, Refused,
+    Welcome, fd_passing,
 };
 use spline_types::{Epoch, OnUnavailable, RequestId};
 use std::io;
@@ -189,8 +190,8 @@ pub struct Link {
     logged_reason: Option<String>,
     is_silent: bool,
     lends_queues: bool,
-    /// For the destination of a migration.
-    takeover: Option<Arc<Takeover>>,
+    /// `None` for NVMe, where the portal tells each nebd its volume.
+    record: Option<Arc<SessionRecord>>,
     /// A link that waited was replaced without a pause. That is done once, so that a faulty gateway
     /// is not asked all the time.
     hurried: bool,
@@ -218,16 +219,16 @@ impl Link {
             logged_reason: None,
             is_silent: false,
             lends_queues: false,
-            takeover: None,
+            record: None,
             hurried: false,
             hello,
         }
     }
 
-    /// Makes this one of the links of an export that may take its volume over.
+    /// Makes this one of the links of the export that has this record.
     #[must_use]
-    pub fn sharing(self, takeover: Option<Arc<Takeover>>) -> Self {
-        Self { takeover, ..self }
+    pub fn sharing(self, record: Arc<SessionRecord>) -> Self {
+        Self { record: Some(record), ..self }
     }
 
     /// Leaves it to the owner to log failures, because its clients have other paths.
@@ -279,18 +280,6 @@ impl Link {
     /// Whether the config asks for read-only access.
     pub fn is_read_only(&self) -> bool {
         self.hello.read_only
-    }
-
-    /// Reconnects after the volume was lost. The hello opens the volume anew instead of resuming,
-    /// because no request is left to be replayed. It still carries the volume's identity, because
-    /// guests know that volume.
-    pub fn reopen(&mut self, now: Instant) {
-        self.hello.mode = Mode::Open;
-        self.hello.force = false;
-        self.hello.features &= !FEATURE_WAITS;
-        self.backoff = BACKOFF_MIN;
-        self.down_since = now;
-        self.state = State::Down { retry_at: now };
     }
 
     /// When [`tick`](Self::tick) has something to do.
@@ -351,8 +340,12 @@ impl Link {
             return Err(LinkDown::Timeout);
         }
 
-        if let Some(takeover) = &self.takeover {
-            takeover.update(&mut self.hello);
+        if let Some(record) = &self.record {
+            record.update(&mut self.hello);
+            // A thread with the volume's file must connect, so that the gateway can recall it.
+            if record.is_lost() && self.shown.is_none() {
+                return Err(LinkDown::Lost);
+            }
             self.hello.features &= !FEATURE_CHANGES;
             if self.hello.features & FEATURE_WAITS != 0 && has_changes() {
                 self.hello.features |= FEATURE_CHANGES;
@@ -471,14 +464,19 @@ impl Link {
             Welcome::Refused(refused) => return Err(LinkDown::Refused(refused)),
         };
         if self.hello.identity.is_some_and(|known| known != accepted.identity) {
+            // The porter of a restarted nebd opens a snapshot by its name.
+            if !self.served && self.hello.volume.snapshot().is_some() {
+                let text = format!("another snapshot has this name: name={}", self.hello.volume);
+                return Err(LinkDown::Refused(Refused { refusal: Refusal::Replaced, text }));
+            }
             return Err(LinkError::Mismatch {
                 field: "identity",
                 value: accepted.identity.parts().1,
             }
             .into());
         }
-        if let Some(takeover) = &self.takeover {
-            takeover.welcomed(&accepted)?;
+        if let Some(record) = &self.record {
+            record.welcomed(&accepted)?;
         }
         self.accept(&accepted, now)?;
         Ok(Some(accepted))
@@ -503,6 +501,9 @@ impl Link {
     /// The link continues with a session of this epoch, maybe in another gateway process.
     pub fn renewed(&mut self, epoch: Epoch) {
         self.hello.mode = Mode::Resume { epoch };
+        if let Some(record) = &self.record {
+            record.renewed(epoch);
+        }
         tracing::info!(%epoch, "the link has a new session");
     }
 
@@ -543,6 +544,7 @@ impl Link {
         if accepted.features & FEATURE_WAITS == 0 {
             self.hello.features &= !FEATURE_WAITS;
         }
+        self.hello.features &= !FEATURE_FIRST_LINK;
         self.served = true;
         self.logged_reason = None;
 
@@ -626,6 +628,11 @@ impl Link {
         if next != Next::Retry {
             self.state = State::Ended;
         }
+        if next == Next::Fenced
+            && let Some(record) = &self.record
+        {
+            record.set_lost();
+        }
         if next == Next::Fenced || !was_up {
             self.tell(why, &next, waiting);
         }
@@ -634,17 +641,16 @@ impl Link {
 
     fn judge(&self, why: &LinkDown) -> Next {
         let first = !self.served;
+        // Clients of the previous nebd would wait for ever if this one ended.
+        let may_have_clients =
+            !first || self.record.as_ref().is_some_and(|record| record.inherited().is_some());
         match why {
             _ if self.shown.is_some() => Next::Retry,
-            LinkDown::Lost => Next::Fenced,
+            LinkDown::Lost if may_have_clients => Next::Fenced,
+            LinkDown::Lost => self.give_up(why),
             LinkDown::Refused(refused) => match refused.refusal {
-                Refusal::Held | Refusal::Replaced if !first => Next::Fenced,
-                Refusal::Held | Refusal::Replaced => Next::GiveUp(
-                    match self.takeover.as_ref().and_then(|it| it.remedy(&refused.text)) {
-                        Some(remedy) => format!("{why}; {remedy}"),
-                        None => why.to_string(),
-                    },
-                ),
+                Refusal::Held | Refusal::Replaced if may_have_clients => Next::Fenced,
+                Refusal::Held | Refusal::Replaced => self.give_up(why),
                 Refusal::NotFound | Refusal::Version | Refusal::Internal if first => {
                     Next::GiveUp(why.to_string())
                 }
@@ -652,6 +658,14 @@ impl Link {
             },
             LinkDown::Contract(_) if first => Next::GiveUp(why.to_string()),
             _ => Next::Retry,
+        }
+    }
+
+    fn give_up(&self, why: &LinkDown) -> Next {
+        let reason = why.to_string();
+        match self.record.as_ref().and_then(|record| record.remedy(&reason)) {
+            Some(remedy) => Next::GiveUp(format!("{reason}; {remedy}")),
+            None => Next::GiveUp(reason),
         }
     }
 
@@ -672,8 +686,13 @@ impl Link {
             ),
             LinkDown::Refused(Refused { refusal: Refusal::Replaced, .. }) => tracing::error!(
                 %reason,
-                "the name now belongs to another volume, so requests fail; rename the volume back \
-                 and reconnect, or restart nebd to serve the other volume"
+                "the name now belongs to another volume, so requests fail; end the export's \
+                 clients, then stop the export and start it again"
+            ),
+            _ if *next == Next::Fenced && !self.served => tracing::warn!(
+                %reason,
+                "the export has lost its volume, so requests fail; end its clients, then run \
+                 spline export start, or stop nebd and run spline export stop"
             ),
             _ if *next == Next::Fenced && waiting == 0 => tracing::info!(
                 %reason,
@@ -682,8 +701,8 @@ impl Link {
             ),
             _ if *next == Next::Fenced => tracing::error!(
                 %reason,
-                "volume lost to another gateway, its clients' requests fail; end the other user of \
-                 the volume, then reconnect"
+                "volume lost to another gateway, its clients' requests fail; end these clients, \
+                 then stop the export"
             ),
             LinkDown::Refused(_) | LinkDown::Contract(_) if self.served => {
                 tracing::error!(

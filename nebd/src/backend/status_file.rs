@@ -105,19 +105,22 @@ impl StatusFile {
 
 impl Drop for StatusFile {
     fn drop(&mut self) {
-        // The file is emptied first. If the user may not remove it, it must not look like a dead
-        // process's file after a clean stop.
-        let _ = self.file.set_len(0);
-        let ours = self.file.metadata().map(|file| (file.dev(), file.ino()));
-        let found = std::fs::symlink_metadata(&self.path).map(|file| (file.dev(), file.ino()));
-        if let (Ok(ours), Ok(found)) = (ours, found)
-            && ours == found
-            && let Err(error) = crate::sandbox::porter::remove_file(&self.path)
-        {
-            tracing::debug!(
-                path = %self.path.display(), %error, "status file was not removed, it stays empty"
-            );
-        }
+        remove_own(&self.file, &self.path);
+    }
+}
+
+/// Removes a file that this process has made, unless another one has its name by now.
+pub(super) fn remove_own(file: &File, path: &Path) {
+    // The file is emptied first. If the user may not remove it, it must not look like a dead
+    // process's file after a clean stop.
+    let _ = file.set_len(0);
+    let ours = file.metadata().map(|file| (file.dev(), file.ino()));
+    let found = std::fs::symlink_metadata(path).map(|file| (file.dev(), file.ino()));
+    if let (Ok(ours), Ok(found)) = (ours, found)
+        && ours == found
+        && let Err(error) = crate::sandbox::porter::remove_file(path)
+    {
+        tracing::debug!(path = %path.display(), %error, "file was not removed, it stays empty");
     }
 }
 

@@ -11,9 +11,9 @@
 pub(crate) mod attachment;
 pub mod supervisor;
 
-use crate::backend::takeover::Takeover;
-use crate::config::{ExportSettings, KnownSession};
+use crate::config::ExportSettings;
 use serde::{Deserialize, Serialize};
+use spline_export::record::{KnownSession, migration_path};
 use spline_export::status::{self, Kind};
 
 /// Bytes of the longest datagram.
@@ -25,7 +25,7 @@ const DATAGRAM_BYTES: usize = 1 << 10;
 /// a device would get a second takeover with the flag, or stop waiting without it.
 pub fn resume(export: &mut ExportSettings, known: KnownSession) {
     let status_file = status::path(&export.runtime_dir, Kind::Device, export.volume.as_str());
-    let record = Takeover::path(&status_file).symlink_metadata();
+    let record = migration_path(&status_file).symlink_metadata();
 
     export.migrate = record.is_ok_and(|record| record.len() > 0);
     export.known = Some(known);

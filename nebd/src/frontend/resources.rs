@@ -6,8 +6,8 @@
 //! the protocols, the gateway.
 
 use crate::backend::lent_file::uring::Ring;
+use crate::backend::session_record::SessionRecord;
 use crate::backend::status_file::StatusFile;
-use crate::backend::takeover::Takeover;
 use crate::config::ExportSettings;
 use crate::frontend::kernel_nbd::attachment::Attachment;
 use crate::frontend::listener::Listener;
@@ -32,10 +32,10 @@ pub struct NbdResources {
     pub listeners: Vec<Listener>,
     /// For a volume that is a block device of this host.
     pub attachment: Option<Attachment>,
+    /// What the next nebd continues.
+    pub record: Arc<SessionRecord>,
     /// Empty until it is published.
     pub status: StatusFile,
-    /// For the destination of a migration.
-    pub takeover: Option<Arc<Takeover>>,
     /// `None` where io_uring is not available.
     pub ring: Option<Ring>,
 }
@@ -45,10 +45,10 @@ pub struct NbdResources {
 pub struct VhostResources {
     /// A unix socket.
     pub listener: Listener,
+    /// What the next nebd continues.
+    pub record: Arc<SessionRecord>,
     /// Empty until it is published.
     pub status: StatusFile,
-    /// For the destination of a migration.
-    pub takeover: Option<Arc<Takeover>>,
     /// One for each thread, or none where io_uring is not available.
     pub rings: Vec<Ring>,
 }
@@ -78,8 +78,8 @@ impl Resources {
                     }
                     None => None,
                 };
-                let takeover = takeover(export, &status)?;
-                Some(NbdResources { listeners, attachment, status, takeover, ring: rings(1).pop() })
+                let record = Arc::new(SessionRecord::open(status.location(), export)?);
+                Some(NbdResources { listeners, attachment, record, status, ring: rings(1).pop() })
             }
             _ => None,
         };
@@ -88,8 +88,8 @@ impl Resources {
             (Some(vhost), Some(status)) => {
                 let listener = Listener::unix(&vhost.socket)?;
                 let rings = rings(vhost.threads.into());
-                let takeover = takeover(export, &status)?;
-                Some(VhostResources { listener, status, takeover, rings })
+                let record = Arc::new(SessionRecord::open(status.location(), export)?);
+                Some(VhostResources { listener, record, status, rings })
             }
             _ => None,
         };
@@ -112,26 +112,10 @@ impl Resources {
             .vhost
             .iter()
             .flat_map(|vhost| vhost.listener.path().into_iter().chain([vhost.status.location()]));
-        let takeovers = self
-            .nbd
-            .iter()
-            .map(|nbd| &nbd.takeover)
-            .chain(self.vhost.iter().map(|vhost| &vhost.takeover));
-        nbd.chain(vhost).chain(takeovers.flatten().map(|takeover| takeover.location()))
+        let records = self.nbd.iter().map(|nbd| &nbd.record);
+        let records = records.chain(self.vhost.iter().map(|vhost| &vhost.record));
+        nbd.chain(vhost).chain(records.map(|record| record.location()))
     }
-}
-
-/// The right to take the volume over, if the export has it.
-fn takeover(export: &ExportSettings, status: &StatusFile) -> anyhow::Result<Option<Arc<Takeover>>> {
-    let path = Takeover::path(status.location());
-    let is_new_device = export.device().is_some() && export.known.is_none();
-    if !export.migrate || is_new_device {
-        // This export replaces any that was killed, whose record would only hinder the next
-        // migration. Usually there is none.
-        let _ = std::fs::remove_file(&path);
-    }
-
-    export.migrate.then(|| Takeover::open(&path).map(Arc::new)).transpose()
 }
 
 /// As many rings as asked for. None if the kernel does not have io_uring or forbids it.

@@ -70,7 +70,7 @@ pub(crate) fn spawn(
             export: export.shown(),
             size: Arc::clone(&size),
             serial: Arc::clone(&serial),
-            takeover: resources.takeover.clone(),
+            record: Arc::clone(&resources.record),
             unflushed: Arc::clone(&unflushed),
             pace,
             metrics: families.of(volume, &thread),
@@ -107,7 +107,7 @@ fn serve(
     workers: Vec<(String, worker::Worker)>,
     mailboxes: &[Arc<Mailbox<Order>>],
 ) -> anyhow::Result<()> {
-    let takeover = setup.resources.takeover.clone();
+    let record = Arc::clone(&setup.resources.record);
     let mut threads = Vec::new();
     let mut started = Ok(());
     for (name, worker) in workers {
@@ -124,8 +124,8 @@ fn serve(
     // `count` waits for every thread.
     let panicked = threads.into_iter().filter_map(|thread| thread.join().err()).count();
     anyhow::ensure!(panicked == 0, "a worker panicked");
-    if let Some(takeover) = takeover.filter(|_| result.is_ok()) {
-        takeover.end();
+    if result.is_ok() {
+        record.stopped();
     }
     result
 }

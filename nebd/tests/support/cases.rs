@@ -285,7 +285,7 @@ fn a_resumed_session_that_is_held_elsewhere_is_lost() {
 }
 
 #[test]
-fn after_a_loss_only_clients_that_come_later_are_served() {
+fn after_a_loss_no_client_is_served() {
     let (paths, _nebd) = Paths::serving();
     paths.gateway.lock().manner = Behaviour::Hold;
     let mut old = Client::connect(&paths.nbd());
@@ -298,34 +298,21 @@ fn after_a_loss_only_clients_that_come_later_are_served() {
     paths.gateway.listen();
     assert_eq!(old.reply(), (1, 108));
 
-    // While another gateway has the volume, nobody is served, and nebd does not try again by
-    // itself.
-    let mut early = Client::connect(&paths.nbd());
-    assert_eq!(early.call(CMD_READ, 2, 0, 512), (2, 108));
-    let asked = paths.gateway.lock().links.len();
+    // A client that connects later may be the old one, which sends its write again.
     paths.gateway.lock().refuse = None;
-    for client in [&mut old, &mut early] {
-        assert_eq!(client.call(CMD_READ, 3, 0, 512), (3, 108));
-    }
-    assert_eq!(paths.gateway.lock().links.len(), asked);
-
     let mut late = Client::connect(&paths.nbd());
-    assert_eq!(late.read(4, 0, 3), [0; 3], "what the old one wrote was not replayed");
-    let control = paths.gateway.lock();
-    let resumed = Mode::Resume { epoch: Epoch::new(1) };
-    assert_eq!(control.links, [Mode::Open, resumed, Mode::Open, Mode::Open]);
-    drop(control);
-
-    assert_eq!(old.call(CMD_READ, 5, 0, 512), (5, 108));
-    late.write(6, 0, b"new");
-    assert_eq!(late.reply(), (6, 0));
+    for client in [&mut old, &mut late] {
+        assert_eq!(client.call(CMD_READ, 2, 0, 512), (2, 108));
+        client.write(3, 0, b"old");
+        assert_eq!(client.reply(), (3, 108));
+    }
+    assert_eq!(paths.gateway.lock().links, [Mode::Open, Mode::Resume { epoch: Epoch::new(1) }]);
 }
 
 #[test]
 fn what_waited_does_not_go_to_another_volume_of_the_name() {
     let (paths, _nebd) = Paths::serving();
     let gateway = &paths.gateway;
-    let first = gateway.lock().identity;
     gateway.lock().manner = Behaviour::Hold;
     let mut old = Client::connect(&paths.nbd());
     old.write(1, 0, b"old");
@@ -343,9 +330,6 @@ fn what_waited_does_not_go_to_another_volume_of_the_name() {
     let mut late = Client::connect(&paths.nbd());
     assert_eq!(late.call(CMD_READ, 3, 0, 512), (3, 108));
     assert_eq!(gateway.lock().received.len(), 1, "nothing went to the other volume");
-    gateway.lock().identity = first;
-    let mut back = Client::connect(&paths.nbd());
-    assert_eq!(back.read(4, 0, 3), [0; 3], "the name is its own again");
 }
 
 #[test]

@@ -5,9 +5,9 @@ use crate::client::Client;
 use crate::gateway::Behaviour;
 use prometheus_client::registry::Registry;
 use spline_export::nbd::*;
+use spline_export::record::migration_path;
 use spline_export::status::Status;
 use spline_link::{Message, Mode, Refusal};
-use spline_nebd::backend::takeover::Takeover;
 use spline_nebd::config::ExportConfig;
 use spline_nebd::frontend::Nebd;
 use spline_types::{Epoch, Fault};
@@ -58,12 +58,20 @@ fn an_export_waits_takes_over_and_loses_the_volume_for_good() {
     assert_eq!(client.call(CMD_FLUSH, 3, 0, 0), (3, 0));
     shows("lost");
 
-    let record = Takeover::path(&paths.status_file());
+    let record = migration_path(&paths.status_file());
     let left_by_a_crash = std::fs::read(&record).expect("reads");
+    drop(client);
     nebd.shutdown().expect("ends cleanly");
     assert!(!record.exists());
-    std::fs::write(&record, left_by_a_crash).expect("writes");
-    // A refusal does not make the next start a new migration.
+
+    std::fs::write(&record, &left_by_a_crash).expect("writes");
+    let next = destination(&paths, &mut Registry::default()).expect("listens");
+    assert_eq!(Client::connect(&paths.nbd()).call(CMD_READ, 4, 0, 512), (4, 108));
+    drop(next);
+
+    // Release 0.3.0 writes only the first part. A refusal does not make the next start a new
+    // migration.
+    std::fs::write(&record, &left_by_a_crash[..160]).expect("writes");
     for _ in 0..2 {
         let said = destination(&paths, &mut Registry::default()).expect_err("held").to_string();
         assert!(said.contains("disk0.turn"), "{said}");

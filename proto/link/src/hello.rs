@@ -33,6 +33,20 @@ const FLAG_FORCE: u8 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct InstanceId(pub u64);
 
+impl InstanceId {
+    /// The upper half. It is the same for all links of an export, also after a restart of its nebd.
+    /// In a nebd of release 0.3.0 or older, each link has its own.
+    pub const fn export(self) -> u32 {
+        (self.0 >> u32::BITS) as u32
+    }
+
+    /// The id with this upper half.
+    #[must_use]
+    pub const fn of_export(self, export: u32) -> Self {
+        Self((export as u64) << u32::BITS | self.0 as u32 as u64)
+    }
+}
+
 /// Identifies a volume independently of its name, because a name can move to another volume. It is
 /// known to the gateway's engine, has no meaning for nebd, and is the same on every gateway that
 /// serves the volume.

@@ -39,7 +39,7 @@
 //! last session that nebd was told of. If another gateway had the volume since, the hello is
 //! refused as `Held` (`no_late_duplicate`). The hello also names the volume by the identity from
 //! the first welcome. If the name now belongs to another volume, the hello is refused as
-//! `Replaced`. All integers are little-endian.
+//! `Replaced`. A restarted nebd resumes in the same way. All integers are little-endian.
 //!
 //! Knows: versions, encodings, limits of messages. Must never know: NBD, vhost-user, the cluster,
 //! what runs at either end.
@@ -77,7 +77,7 @@ pub use loan::{Loan, LoanProof};
 pub use loan_counters::LoanCounters;
 pub use mapping::FileMapping;
 pub use version::{
-    FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED, FEATURE_WAITS,
-    LinkVersion, VersionRange,
+    FEATURE_CHANGES, FEATURE_FIRST_LINK, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
+    FEATURE_WAITS, LinkVersion, VersionRange,
 };
 pub use welcome::{Accepted, Refusal, Refused, VolumeTraits, Welcome};

@@ -19,18 +19,32 @@ pub fn name(socket: BorrowedFd<'_>, nebd: u32, unique: u64) -> io::Result<()> {
 }
 
 /// The process for which process `peer` has connected to `socket`; `peer` itself if it names none.
-pub fn of(socket: BorrowedFd<'_>, peer: i32) -> i32 {
-    let named = || {
-        let address = SocketAddrUnix::try_from(net::getpeername(socket).ok()??).ok()?;
-        parse(std::str::from_utf8(address.abstract_name()?).ok()?, peer)
-    };
-    named().unwrap_or(peer)
-}
-
 /// A porter that knows itself by another number is in another pid namespace, and its numbers mean
 /// nothing here.
-fn parse(name: &str, peer: i32) -> Option<i32> {
-    name.strip_prefix(&format!("spline-nebd/{peer}/"))?.split_once('/')?.0.parse().ok()
+pub fn of(socket: BorrowedFd<'_>, peer: i32) -> i32 {
+    named(socket).filter(|names| names.porter == peer).map_or(peer, |names| names.nebd)
+}
+
+/// The number that the nebd at the other end has in its own pid namespace, if its porter tells it.
+pub fn in_own_namespace(socket: BorrowedFd<'_>) -> Option<i32> {
+    named(socket).map(|names| names.nebd)
+}
+
+/// The processes in the name of a socket.
+#[derive(PartialEq, Eq, Debug)]
+struct Processes {
+    porter: i32,
+    nebd: i32,
+}
+
+fn named(socket: BorrowedFd<'_>) -> Option<Processes> {
+    let address = SocketAddrUnix::try_from(net::getpeername(socket).ok()??).ok()?;
+    parse(std::str::from_utf8(address.abstract_name()?).ok()?)
+}
+
+fn parse(name: &str) -> Option<Processes> {
+    let (porter, rest) = name.strip_prefix("spline-nebd/")?.split_once('/')?;
+    Some(Processes { porter: porter.parse().ok()?, nebd: rest.split_once('/')?.0.parse().ok()? })
 }
 
 #[cfg(test)]
@@ -47,10 +61,11 @@ mod tests {
         name(porter.as_fd(), 7, 1).expect("binds");
         assert_eq!(of(gateway.as_fd(), own), 7);
         assert_eq!(of(gateway.as_fd(), own + 1), own + 1, "another pid namespace");
+        assert_eq!(in_own_namespace(gateway.as_fd()), Some(7));
     }
 
     #[test]
     fn golden_name() {
-        assert_eq!(parse("spline-nebd/12/11/ff", 12), Some(11));
+        assert_eq!(parse("spline-nebd/12/11/ff"), Some(Processes { porter: 12, nebd: 11 }));
     }
 }

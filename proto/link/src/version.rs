@@ -51,6 +51,12 @@ pub const FEATURE_WAITS: u64 = 16;
 /// meantime.
 pub const FEATURE_CHANGES: u64 = 32;
 
+/// In a hello: no gateway has accepted this process for the volume yet, so any other link belongs
+/// to another process. If the hello resumes, the process replaces a nebd of the same export
+/// ([`InstanceId::export`](crate::InstanceId::export)). It is refused if another export of the host
+/// has written the volume since.
+pub const FEATURE_FIRST_LINK: u64 = 64;
+
 /// The versions that one side speaks, from the oldest to the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionRange {

@@ -14,9 +14,9 @@ use spline_nebd::backend::export_info::Export;
 use spline_nebd::frontend::vhost::device::{Device, Effects, Shape};
 use spline_nebd::frontend::vhost::mailbox::Order;
 use spline_nebd::frontend::vhost::message::{HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, Request};
+use spline_types::{BlockSize, Geometry};
 use spline_virtqueue::queue::QueueStart;
 use spline_virtqueue::queue::{Chain, Queue};
-use spline_types::{BlockSize, Geometry};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -149,7 +149,7 @@ impl Workers {
                 Order::Doorbell { queue, .. } | Order::Enable { queue, .. } => {
                     assert!(self.running.contains(&queue), "queue={queue}");
                 }
-                Order::Join(_) | Order::Reopen | Order::End => panic!("no front-end asks for that"),
+                Order::Join(_) | Order::End => panic!("no front-end asks for that"),
             }
         }
     }

@@ -22,6 +22,18 @@ pub struct Export {
     pub volume: String,
 }
 
+/// Removes the records that killed nebds have left, so that the next one begins a new export, as
+/// after `spline export stop`.
+pub(crate) fn forget_sessions(runtime_dir: &Path) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(runtime_dir.join("nebd")).into_iter().flatten() {
+        let path = entry?.path();
+        if path.extension().is_some_and(|ending| ending == "last" || ending == "turn") {
+            std::fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
 impl Export {
     /// Starts a nebd with a socket in `dir`, and waits until it is ready.
     ///
@@ -112,6 +124,7 @@ impl Export {
         let read = if read_only { "-ro" } else { "" };
         let name = format!("nebd-{}{read}{suffix}", volume.replace(['/', ':'], "_"));
         let socket = dir.join(format!("{name}.sock"));
+        forget_sessions(&dir.join(format!("run-{name}")))?;
         let text = format!(
             "gateway_socket = {gateway:?}\n\
              runtime_dir = {:?}\n\

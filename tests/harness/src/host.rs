@@ -140,7 +140,7 @@ impl Host {
     /// Why it does not serve.
     pub fn nbd(&self, volume: &str, flags: &[&str]) -> anyhow::Result<Export> {
         let mut export = self.prepare_nbd(volume, flags)?;
-        self.start_anew(&mut export.nebd)?;
+        export.nebd.start()?;
         export.wait_until_serving()?;
         Ok(export)
     }
@@ -153,18 +153,8 @@ impl Host {
         let mut export =
             VhostExport::new(&self.dir, &self.socket, volume, DeviceOptions::default(), None)?;
         export.nebd.add_arguments(flags);
-        self.start_anew(&mut export.nebd)?;
+        export.nebd.start()?;
         export.wait_until_serving()?;
         Ok(export)
-    }
-
-    /// A nebd that was killed leaves its turn behind, and the next one would continue that
-    /// migration.
-    fn start_anew(&self, nebd: &mut Process) -> anyhow::Result<()> {
-        let runtime_dir = self.dir.join(format!("run-{}", nebd.name()));
-        if runtime_dir.exists() {
-            std::fs::remove_dir_all(runtime_dir)?;
-        }
-        nebd.start()
     }
 }

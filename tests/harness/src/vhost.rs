@@ -94,6 +94,7 @@ impl VhostExport {
             socket: dir.join(format!("{name}-nbd.sock")),
         });
         let metrics = ports::free(1)?[0];
+        crate::export::forget_sessions(&dir.join(format!("run-{name}")))?;
 
         let mut text = format!(
             "gateway_socket = {gateway:?}\n\

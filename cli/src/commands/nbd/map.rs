@@ -255,7 +255,7 @@ pub(crate) fn unmap(what: &str, force: bool, runtime_dir: &Path) -> anyhow::Resu
     }
     // Unless the volume is being mapped again already.
     if !status::is_starting(runtime_dir, Kind::Device, &volume) && !is_mapped()? {
-        status::forget_turn(runtime_dir, Kind::Device, &volume)?;
+        status::forget_session(runtime_dir, Kind::Device, &volume)?;
     }
     Ok(UnmappedDevice { volume, device: device.to_string() })
 }

@@ -9,6 +9,7 @@ use crate::exports::nbd_client::NbdAddress;
 use anyhow::Context;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use serde::{Deserialize, Serialize};
+use spline_export::record::{self, Record};
 use spline_export::status::{self, Status, path};
 use std::fs::File;
 use std::io::Read;
@@ -131,24 +132,35 @@ fn read_file(path: PathBuf, kind: Kind) -> Option<ExportStatus> {
     Some(ExportStatus { file: path, ..status })
 }
 
-/// The file from which a nebd with `--migrate` continues the migration of one that has died.
+/// The record of an export that was started with `--migrate`.
 pub(crate) fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf {
-    path(runtime_dir, kind, volume).with_extension("turn")
+    record::migration_path(&path(runtime_dir, kind, volume))
 }
 
-/// Removes that file. No nebd may run for the export.
+/// Whether the export's record says that it has a client, or that the end of a nebd has cut one off
+/// which may return. `None` if there is no record that tells.
+pub(crate) fn expects_clients(runtime_dir: &Path, kind: Kind, volume: &str) -> Option<bool> {
+    let paths = record::paths(&path(runtime_dir, kind, volume));
+    let found = paths.iter().find_map(|path| open(path).and_then(Record::read).ok().flatten());
+    Some(found?.details?.has_clients)
+}
+
+/// Removes the record from which the next nebd would resume the export's session. No nebd may run
+/// for the export.
 ///
 /// # Errors
 /// Those of the file system.
-pub(crate) fn forget_turn(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
+pub(crate) fn forget_session(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
     use std::io::ErrorKind::{InvalidFilename, NotFound};
-    let path = turn_path(runtime_dir, kind, volume);
-    match std::fs::remove_file(&path) {
-        Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => Ok(()),
-        outcome => outcome.with_context(|| {
-            format!("can not remove the turn of an export: path={}", path.display())
-        }),
+    for path in record::paths(&path(runtime_dir, kind, volume)) {
+        match std::fs::remove_file(&path) {
+            Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => {}
+            outcome => outcome.with_context(|| {
+                format!("cannot remove the record of an export: path={}", path.display())
+            })?,
+        }
     }
+    Ok(())
 }
 
 /// Whether a nebd has locked the status file of an export that does not serve yet, because it waits

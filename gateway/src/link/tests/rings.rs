@@ -354,12 +354,16 @@ async fn a_volume_that_grows_while_its_link_goes_over_is_told() {
     bench.engine.size.store(2 * SIZE, Ordering::Release);
     let session = Arc::clone(bench.links.registry.sessions().first().expect("is open"));
     let (begun, hears) = oneshot::channel();
-    let stranger = Access { process: Some(i32::MAX), writes: true, shared: false };
+    let stranger = Access {
+        process: Some(crate::session::peer::Peer::numbered(i32::MAX)),
+        writes: true,
+        shared: false,
+    };
     assert_eq!(session.other_writer(stranger), None);
     let resumed = resume(frozen, Arc::clone(&session), Arc::clone(&bench.links), begun);
     // The writer of the volume is known before another link can join.
     let writer = session.other_writer(stranger).expect("is there before it is served");
-    assert_eq!(writer.process, Some(std::process::id() as i32));
+    assert_eq!(writer.process.and_then(|it| it.pid), Some(std::process::id() as i32));
     tokio::spawn(resumed);
     hears.await.expect("it is gone on with");
     nebd.expect_resumed(2 * SIZE).await;

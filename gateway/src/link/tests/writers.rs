@@ -1,7 +1,8 @@
 //! Only one process of a host may write a volume, unless its clients know of other writers.
 
 use super::*;
-use spline_link::FEATURE_SHARED;
+use crate::session::peer::Peer;
+use spline_link::{FEATURE_FIRST_LINK, FEATURE_SHARED};
 
 /// The properties of a hello, and whether it is accepted.
 struct Try {
@@ -35,7 +36,7 @@ async fn other(
 ) -> (Membership, std::os::unix::net::UnixStream) {
     let (theirs, other_end) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(theirs.into());
-    let access = Access { process, writes, shared: false };
+    let access = Access { process: process.map(Peer::numbered), writes, shared: false };
     let caller = Caller { instance: InstanceId(1), access, socket: Some(&socket), ring: false };
     let name = "volume".parse().expect("a name");
     let joined =
@@ -92,7 +93,7 @@ async fn who_had_the_volume_before_an_outage_comes_first() {
     let (socket, _other_end) = std::os::unix::net::UnixStream::pair().expect("a pair");
     let socket = Arc::new(socket.into());
     let caller = |process| {
-        let access = Access { process: Some(process), writes: true, shared: false };
+        let access = Access { process: Some(Peer::numbered(process)), writes: true, shared: false };
         Caller { instance: InstanceId(process as u64), access, socket: Some(&socket), ring: false }
     };
     let mut newcomer = std::pin::pin!(registry.join(&name, OpenOptions::default(), caller(1)));
@@ -120,7 +121,7 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
     let socket = Arc::new(socket.into());
 
     let join = |process, resumes: Option<Epoch>| {
-        let access = Access { process: Some(process), writes: true, shared: false };
+        let access = Access { process: Some(Peer::numbered(process)), writes: true, shared: false };
         let instance = InstanceId(process as u64);
         let caller = Caller { instance, access, socket: Some(&socket), ring: false };
         let options = OpenOptions {
@@ -149,10 +150,23 @@ async fn who_had_the_volume_comes_first_however_long_it_can_not_be_had() {
 }
 
 #[tokio::test]
-async fn readers_and_processes_without_a_number_are_in_nobodys_way() {
+async fn readers_and_members_within_the_gateway_are_in_nobodys_way() {
     for (process, writes) in [(Some(7), false), (None, true)] {
         let bench = Bench::new(16, Duration::from_secs(60));
         let _other = other(&bench, process, writes).await;
         all(&bench, [Try { mode: Mode::Open, read_only: false, features: 0, fits: true }]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_nebd_waits_for_its_predecessor_and_yields_to_another_export() {
+    let bench = Bench::new(16, Duration::from_secs(60));
+    let _first = other(&bench, Some(7), true).await;
+    for (export, wanted) in [(0, Refusal::Unavailable), (1, Refusal::Held)] {
+        let plain = plain_hello("volume", 2, RESUME);
+        let instance = plain.instance.of_export(export);
+        let hello = Hello { features: FEATURE_FIRST_LINK, instance, ..plain };
+        let welcome = Nebd::saying(bench.links.connect(), &hello).await.1;
+        assert!(matches!(&welcome, Welcome::Refused(it) if it.refusal == wanted), "{welcome:?}");
     }
 }

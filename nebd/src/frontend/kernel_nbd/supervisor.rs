@@ -10,13 +10,13 @@
 //! unnoticed.
 
 use super::{DATAGRAM_BYTES, Reply, Request};
-use crate::config::KnownSession;
 use anyhow::{Context, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
 use spline_atomic_file::{Options, replace};
+use spline_export::record::KnownSession;
 use spline_link::fd_passing;
 use spline_nbd_device::{Change, Device, DeviceGeometry, Kernel, RUN_DIR, backend, sees_all_users};
 use spline_process::signals::Stop;

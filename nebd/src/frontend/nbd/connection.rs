@@ -77,9 +77,6 @@ pub struct Connection {
     ending: bool,
     /// The client has sent NBD_CMD_DISC.
     said_goodbye: bool,
-    /// The volume was lost while the client used it. The client's view of the volume may be out of
-    /// date, so its requests fail.
-    fenced: bool,
     /// When the client last sent or read a byte, or a reply was queued for it after it had read all
     /// others.
     active: Instant,
@@ -124,7 +121,6 @@ impl Connection {
             stalled: false,
             ending: false,
             said_goodbye: false,
-            fenced: false,
             active: now,
             told_stuck: false,
             watched: EventFlags::IN,
@@ -294,12 +290,6 @@ impl Connection {
     pub fn abandon(mut self) -> u64 {
         self.end();
         self.open_bytes
-    }
-
-    /// Refuses all further requests, if the client has completed its handshake, because the volume
-    /// was lost (`one_writer`).
-    pub fn fence(&mut self) {
-        self.fenced = matches!(self.phase, Phase::Transmission(_));
     }
 
     /// Answers a request of this connection that has just left the in-flight table. If it was a
@@ -492,7 +482,7 @@ impl Connection {
     /// Gives a request to the volume, or parks it until there is room.
     fn submit(&mut self, volume: &mut Volume, incoming: Incoming) {
         let ticket = incoming.ticket;
-        if self.fenced {
+        if volume.lost {
             volume.budget.unpark(self.id);
             let result = volume
                 .inflight

@@ -8,8 +8,8 @@ mod kernel_client;
 mod lent_file;
 
 use crate::backend::link::{Link, LinkDown, Next};
+use crate::backend::session_record::SessionRecord;
 use crate::backend::status_file::StatusFile;
-use crate::backend::takeover::Takeover;
 use crate::backend::{Backend, DOORBELL, LINK, Transport};
 use crate::config::{ExportSettings, NbdSettings};
 use crate::frontend::connection_id::ConnectionId;
@@ -85,7 +85,7 @@ pub(crate) struct EventLoop {
     scratch: Vec<u8>,
     serving: Sender<Serving>,
     /// Dropped before the status file, whose lock protects it.
-    takeover: Option<Arc<Takeover>>,
+    record: Arc<SessionRecord>,
     status_file: StatusFile,
     /// Clients may connect. Stays set when the loop stops.
     is_open: bool,
@@ -123,7 +123,7 @@ impl EventLoop {
             volume,
             scratch: vec![0; SCRATCH_BYTES],
             serving,
-            takeover: resources.takeover,
+            record: resources.record,
             status_file: resources.status,
             is_open: false,
             stopping: None,
@@ -174,10 +174,7 @@ impl EventLoop {
         }
 
         self.backend.detach(&self.volume.metrics, self.volume.inflight.load());
-        // A device may outlive this process, and its migration with it.
-        if let (Some(takeover), None) = (&self.takeover, &self.attachment) {
-            takeover.end();
-        }
+        self.record.stopped();
         Ok(())
     }
 
@@ -194,7 +191,7 @@ impl EventLoop {
         } else {
             State::Serving
         };
-        let turn = Takeover::turn(self.volume.lost, self.takeover.as_deref());
+        let turn = self.record.turn(self.volume.lost);
         self.volume.metrics.show(turn);
         self.status_file.tell(state, turn);
     }
@@ -231,6 +228,14 @@ impl EventLoop {
             tracing::info!(waiting = self.volume.inflight.len(), "stopping");
             self.stopping = Some(self.volume.now + STOP_LIMIT);
             self.listeners.clear();
+            let is_leaving =
+                |it: &Connection| it.has_said_goodbye() || socket::is_hung_up(it.socket());
+            if self.attachment.is_none()
+                && !self.connections.is_empty()
+                && self.connections.values().all(is_leaving)
+            {
+                self.record.set_has_clients(false);
+            }
             self.connections.values_mut().for_each(Connection::end);
         }
         Ok(())
@@ -282,7 +287,7 @@ impl EventLoop {
         received.or_else(|why| self.link_failed(&why))
     }
 
-    /// Lets clients connect. Called when the gateway serves the volume for the first time.
+    /// Lets clients connect. Called when the gateway first serves the volume, or it is lost.
     fn open_resources(&mut self) -> anyhow::Result<()> {
         if let Some(attachment) = &mut self.attachment {
             attachment.begin(self.volume.now);
@@ -309,7 +314,7 @@ impl EventLoop {
             read_only: Some(self.config.read_only),
             metrics: self.status_file.metrics,
             state: State::Serving.name().into(),
-            turn: Some(Takeover::turn(self.volume.lost, self.takeover.as_deref()).name().into()),
+            turn: Some(self.record.turn(self.volume.lost).name().into()),
             version: spline_process::VERSION.to_owned(),
         };
         self.status_file.publish(status).context("write the status file")?;
@@ -335,9 +340,13 @@ impl EventLoop {
             Next::GiveUp(reason) => anyhow::bail!(reason),
             Next::Fenced => {
                 self.volume.lost = true;
-                // What waits in the kernel must fail too.
-                self.attachment.iter_mut().for_each(|attachment| attachment.begin(self.volume.now));
-                self.connections.values_mut().for_each(Connection::fence);
+                // Clients of the previous nebd, and what waits in the kernel, must fail too.
+                if !self.is_open && self.stopping.is_none() {
+                    if let Some(accepted) = self.record.inherited() {
+                        self.volume.export.update(accepted, self.config.read_only);
+                    }
+                    self.open_resources()?;
+                }
                 for entry in self.volume.inflight.drain() {
                     let result = self.volume.failed(&entry, Fault::Fenced);
                     answer(&mut self.connections, &mut self.volume, &entry.context.origin, result);
@@ -394,6 +403,7 @@ impl EventLoop {
         socket::widen(socket.as_fd());
         let connection = Connection::new(id, socket, self.volume.now, self.nbd.handshake_timeout);
         self.connections.insert(id, connection);
+        self.record.set_has_clients(true);
         self.volume.metrics.connects.inc();
         self.volume.metrics.connections.set(self.connections.len() as i64);
         tracing::debug!(client = id.0, "client connected");
@@ -436,6 +446,9 @@ impl EventLoop {
             let said_goodbye = connection.has_said_goodbye();
             self.volume.budget.abandon(id, connection.abandon());
             self.kernel_gone(id, said_goodbye);
+            if self.connections.is_empty() && self.attachment.is_none() && self.stopping.is_none() {
+                self.record.set_has_clients(false);
+            }
         }
         self.volume.metrics.connections.set(self.connections.len() as i64);
         self.drop_abandoned();
@@ -445,7 +458,7 @@ impl EventLoop {
     /// migration has failed, and a write would take the volume from a source whose guest runs
     /// again.
     fn drop_abandoned(&mut self) {
-        if !self.takeover.as_deref().is_some_and(Takeover::waits) {
+        if !self.record.waits() {
             return;
         }
         for id in self.volume.inflight.unsent().collect::<Vec<_>>() {
@@ -512,15 +525,6 @@ impl EventLoop {
         );
     }
 
-    /// Reopens a lost volume for a client that connected afterwards. Such a client has seen no data
-    /// older than the other gateway's writes.
-    fn want_back(&mut self) {
-        if self.volume.lost && !self.volume.inflight.is_empty() {
-            self.volume.lost = false;
-            self.backend.reopen(self.volume.now);
-        }
-    }
-
     /// The client that has been stuck longest and was not logged yet, if other clients wait for the
     /// memory that it holds.
     fn first_stuck(&self) -> Option<(ConnectionId, Instant)> {
@@ -552,7 +556,6 @@ impl EventLoop {
                 self.link_failed(&why)?;
             }
             self.volume.metrics.link_wakeups.inc_by(self.backend.new_doorbells());
-            self.want_back();
             caught_up |= self.flush_clients();
             let more = self.update_budget() | self.volume.area.is_relieved() | caught_up;
             if !more && !self.backend.lent.has_completions() && self.backend.sleep() {

@@ -72,8 +72,8 @@ pub struct Volume {
     pub budget: Budget,
     /// Holds the data of new requests.
     pub area: Rc<Area>,
-    /// Another gateway has taken the volume. The link stays closed until a client that connected
-    /// afterwards makes a request.
+    /// Another gateway has taken the volume. The requests of later clients fail too, because they
+    /// may be old clients that have reconnected (`one_writer`).
     pub lost: bool,
     /// Counters.
     pub metrics: Metrics,

@@ -20,7 +20,7 @@ use crate::metrics::{Families, Metrics};
 use crate::sys::poller::Poller;
 use crate::sys::random::random_instance;
 use spline_export::nvme::{Report, Subsystem};
-use spline_link::{FEATURE_RING, Header, Hello, Identity, Message};
+use spline_link::{FEATURE_FIRST_LINK, FEATURE_RING, Header, Hello, Identity, Message};
 use spline_types::{BlockOp, ByteRange, Completion, Fault, OnUnavailable, VolumeName};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -204,7 +204,7 @@ impl Namespace {
 
     fn hello(&self, id: u64) -> Hello {
         Hello {
-            features: FEATURE_RING,
+            features: FEATURE_RING | FEATURE_FIRST_LINK,
             identity: Identity::new(0, id),
             ..Hello::new(self.volume.clone(), random_instance())
         }

@@ -13,7 +13,6 @@ mod front_end;
 mod worker_pool;
 
 use crate::backend::export_info::Export;
-use crate::backend::takeover::Takeover;
 use crate::config::VhostSettings;
 use crate::frontend::listener::ACCEPT_PAUSE;
 use crate::frontend::resources::VhostResources;
@@ -24,6 +23,7 @@ use crate::frontend::vhost::serial_number;
 use crate::frontend::{STOP_LIMIT, Serving};
 use crate::metrics::Metrics;
 use crate::sys::poller::Poller;
+use crate::sys::socket;
 use anyhow::Context;
 use front_end::{Ended, FrontEnd};
 use rustix::event::epoll::EventFlags;
@@ -99,7 +99,7 @@ struct Control {
     poller: Poller,
     open: bool,
     front: Option<FrontEnd>,
-    /// Another gateway has taken the volume. The next front-end reopens it.
+    /// Another gateway has taken the volume.
     lost: bool,
     accept_paused: Option<Instant>,
     /// Workers whose queues wait for the gateway.
@@ -183,6 +183,7 @@ impl Control {
         // epoll is level-triggered: without this every wait would return at once.
         self.poller.modify(self.stop.as_fd(), STOP, EventFlags::empty())?;
         if let Some(front) = &mut self.front {
+            self.resources.record.set_has_clients(!socket::is_hung_up(front.socket()));
             tracing::info!("stopping, unanswered requests are finished first");
             self.worker_pool.order(front.device.wind_down());
         }
@@ -205,10 +206,7 @@ impl Control {
                         "queue is corrupt, it is not served until the guest resets it"
                     );
                 }
-                Report::Lost { worker } => {
-                    self.lost |= self.worker_pool.lost(worker);
-                    self.tell_state();
-                }
+                Report::Lost => self.lose()?,
                 Report::Waits { worker, waits } => {
                     if waits {
                         self.waiting_workers.insert(worker);
@@ -223,6 +221,18 @@ impl Control {
         self.proceed()
     }
 
+    fn lose(&mut self) -> anyhow::Result<()> {
+        self.lost = true;
+        // The guest of the previous nebd must find its disk, so that its requests fail.
+        if !self.open
+            && let Some(accepted) = self.resources.record.inherited().cloned()
+        {
+            return self.accepted(&accepted);
+        }
+        self.tell_state();
+        Ok(())
+    }
+
     fn tell_state(&mut self) {
         let state = if self.lost {
             State::Failing
@@ -231,7 +241,7 @@ impl Control {
         } else {
             State::Waiting
         };
-        let turn = Takeover::turn(self.lost, self.resources.takeover.as_deref());
+        let turn = self.resources.record.turn(self.lost);
         self.metrics.show(turn);
         self.resources.status.tell(state, turn);
     }
@@ -277,7 +287,7 @@ impl Control {
             read_only: Some(self.read_only),
             metrics: self.resources.status.metrics,
             state: State::Serving.name().into(),
-            turn: Some(Takeover::turn(self.lost, self.resources.takeover.as_deref()).name().into()),
+            turn: Some(self.resources.record.turn(self.lost).name().into()),
             version: spline_process::VERSION.to_owned(),
         };
         self.resources
@@ -380,12 +390,7 @@ impl Control {
         tracing::info!(
             volume = %self.volume, held = !self.worker_pool.has_abandoned(), "front-end connected"
         );
-        if std::mem::take(&mut self.lost) {
-            // The front-end connected after the volume was lost, so it has seen no data older than
-            // the other gateway's writes.
-            self.worker_pool.reopen();
-            self.tell_state();
-        }
+        self.resources.record.set_has_clients(true);
         self.watch_listener()
     }
 
@@ -454,6 +459,10 @@ impl Control {
                     "connection of the front-end closed, it may connect again"
                 );
             }
+        }
+        // A front-end that nebd has sent away reconnects.
+        if matches!(ended, Ended::Closed(Closed::Gone | Closed::Io(_))) && self.stopping.is_none() {
+            self.resources.record.set_has_clients(false);
         }
         self.front = None;
         self.waits = false;

@@ -66,8 +66,6 @@ pub enum Order {
     Abandon,
     /// Open the volume with this hello, as another worker has.
     Join(Box<Hello>),
-    /// Reopen the lost volume, because another front-end has connected.
-    Reopen,
     /// End. Not answered.
     End,
 }
@@ -96,11 +94,8 @@ pub enum Report {
         /// Why.
         why: QueueError,
     },
-    /// Another gateway has taken the volume. Every request fails until a front-end connects anew.
-    Lost {
-        /// The worker that has heard of it.
-        worker: usize,
-    },
+    /// Another gateway has taken the volume. Every request fails from now on.
+    Lost,
     /// Whether the guest now waits for the gateway.
     Waits {
         /// Whose queues.

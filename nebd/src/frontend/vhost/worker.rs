@@ -32,7 +32,7 @@ use crate::backend::inflight::unflushed::Unflushed;
 use crate::backend::inflight::{Entry, Inflight, Limits};
 use crate::backend::lent_file::uring::Ring;
 use crate::backend::link::Link;
-use crate::backend::takeover::Takeover;
+use crate::backend::session_record::SessionRecord;
 use crate::backend::{Backend, DOORBELL, LINK};
 use crate::frontend::vhost::mailbox::{Done, Doorbell, Mailbox, Order, Report};
 use crate::frontend::vhost::pending_request::PendingRequest;
@@ -86,8 +86,8 @@ pub(crate) struct Setup {
     pub size: Arc<AtomicU64>,
     /// The device's serial number, at most 20 bytes. Set before a queue is started.
     pub serial: Arc<OnceLock<String>>,
-    /// For the destination of a migration.
-    pub takeover: Option<Arc<Takeover>>,
+    /// The session that all workers resume.
+    pub record: Arc<SessionRecord>,
     /// Changes of all workers that no flush covers.
     pub unflushed: Arc<Unflushed>,
     /// How eagerly queues are lent.
@@ -102,7 +102,9 @@ pub(crate) struct Setup {
 
 impl Setup {
     fn link(&self, hello: Hello, now: Instant) -> Link {
-        Link::new(self.gateway.clone(), hello, now).sharing(self.takeover.clone()).lending_queues()
+        Link::new(self.gateway.clone(), hello, now)
+            .sharing(Arc::clone(&self.record))
+            .lending_queues()
     }
 }
 
@@ -129,9 +131,6 @@ pub(crate) struct Worker {
     known: bool,
     /// Another gateway has the volume: every request fails.
     lost: bool,
-    /// Another gateway had the volume at some time since this process started. Requests from before
-    /// that must not overwrite its writes.
-    was_lost: bool,
     /// A queue has stopped with a flush, which also covered what an earlier process left in the
     /// cache.
     has_flushed: bool,
@@ -179,7 +178,6 @@ impl Worker {
             scratch: vec![0; SCRATCH_BYTES],
             known: false,
             lost: false,
-            was_lost: false,
             has_flushed: false,
             abandoning: false,
             ended: false,

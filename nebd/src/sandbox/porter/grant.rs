@@ -4,11 +4,11 @@
 //! Used by the porter's [`event_loop`](super::event_loop). Must not know: sockets.
 
 use crate::config::ExportSettings;
-use crate::config::KnownSession;
 use serde::{Deserialize, Serialize};
+use spline_export::record::KnownSession;
 use spline_link::{
-    Accepted, FEATURE_CHANGES, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING, FEATURE_SHARED,
-    FEATURE_WAITS, Hello, Identity, Mode, VersionRange,
+    Accepted, FEATURE_CHANGES, FEATURE_FIRST_LINK, FEATURE_HOLDS, FEATURE_LEND, FEATURE_RING,
+    FEATURE_SHARED, FEATURE_WAITS, Hello, Identity, Mode, VersionRange,
 };
 use spline_types::{Epoch, VolumeName};
 use thiserror::Error;
@@ -16,7 +16,8 @@ use thiserror::Error;
 /// The features of a migration's destination.
 const MIGRATES: u64 = FEATURE_WAITS | FEATURE_CHANGES;
 /// The features of this build. To a later gateway, another bit may mean another right.
-const KNOWN: u64 = FEATURE_RING | FEATURE_LEND | FEATURE_HOLDS | FEATURE_SHARED | MIGRATES;
+const KNOWN: u64 =
+    FEATURE_RING | FEATURE_LEND | FEATURE_HOLDS | FEATURE_SHARED | FEATURE_FIRST_LINK | MIGRATES;
 
 /// The rights with which an export was started.
 #[derive(Clone, Debug)]

@@ -171,7 +171,7 @@ fn a_name_stays_with_its_first_volume_and_a_snapshot_is_first_opened_by_its_name
 
 #[test]
 fn a_block_device_keeps_its_snapshot_whatever_that_is_called_now() {
-    let known = Some(crate::config::KnownSession { epoch: 1, identity: (0, 7) });
+    let known = Some(spline_export::record::KnownSession { epoch: 1, identity: (0, 7) });
     let rig = Rig::new(&[Grant { known, ..grant("own@monday") }]);
     let own = resumed("own@monday", 1);
     rig.refuses(

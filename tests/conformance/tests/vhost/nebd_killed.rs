@@ -95,6 +95,34 @@ fn exactly_what_was_unanswered_is_done_again() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_write_in_flight_does_not_land_after_that_of_another_host() -> anyhow::Result<()> {
+    let cluster = Cluster::start()?;
+    cluster.create_volume("disk", "64M")?;
+    let (mut a, b) = (Host::of(&cluster, "a", "")?, Host::of(&cluster, "b", "")?);
+    let mut export = a.vhost("disk", &[])?;
+    let mut guest = Guest::started(&export.socket, Setup { queues: 2, ..setup() })?;
+    guest.write(0, &[1; 512])?;
+    a.gateway.kill9()?;
+    let late = write(&mut guest, 0, 2)?;
+    guest.wait_until_fetched(1)?;
+    export.nebd.kill9()?;
+
+    let mut other = b.nbd("disk", &["--force"])?;
+    other.connect()?.write(0, &[3; 512])?;
+    other.nebd.terminate(PATIENCE)?;
+    a.gateway.start()?;
+    export.restart()?;
+    guest.reconnect(&export.socket).with_context(|| export.nebd.log_tail())?;
+    ensure!(guest.used(0)?.0 == u32::from(late.head));
+    ensure!(guest.memory.read(late.status(), 1)? != [OK], "the late write has succeeded");
+    for queue in 0..2 {
+        ensure!(guest.status(queue, &write_request(0, vec![4; 512]))? != OK, "queue={queue}");
+    }
+    ensure!(b.nbd("disk", &[])?.connect()?.read(0, 512)? == [3; 512]);
+    Ok(())
+}
+
+#[test]
 fn a_front_end_that_comes_back_finds_its_requests() -> anyhow::Result<()> {
     let rig = Rig::file_unlent()?;
     let export = rig.export_to_guest(&rig.create("disk", DISK)?, DeviceOptions::default())?;
@@ -287,12 +315,10 @@ fn keeps_its_turn(rig: &Rig) -> anyhow::Result<()> {
     // A gateway that has not heard of the loss yet would accept the next nebd, and fence it a
     // moment later.
     has_turn(&destination, "lost")?;
-    destination.nebd.restart()?;
-    ensure!(!destination.nebd.wait_for_end(PATIENCE)?.success());
-    ensure!(
-        destination.nebd.log()?.contains("the volume has moved on"),
-        "{}",
-        destination.nebd.log_tail()
-    );
+    restart(&mut destination)?;
+    has_turn(&destination, "lost")?;
+    guest.reconnect(&destination.socket)?;
+    ensure!(guest.status(0, &write_request(0, vec![9; 512]))? != OK, "two writers");
+    ensure!(moved.read(0, 512)? == [4; 512]);
     moved.write(0, &[5; 512])
 }

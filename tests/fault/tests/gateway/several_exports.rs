@@ -176,7 +176,7 @@ fn written(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir.join("run/nebd"))? {
         let entry = entry?;
-        if entry.metadata()?.len() > 0 {
+        if entry.metadata()?.len() > 0 && entry.path().extension().is_some_and(|it| it == "json") {
             found.push(entry.path());
         }
     }

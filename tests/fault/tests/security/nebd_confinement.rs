@@ -84,6 +84,8 @@ fn a_nebd_that_serves_has_given_up_what_it_does_not_need() -> anyhow::Result<()>
     expect(&nebd, &[("Seccomp:", "2"), ("NoNewPrivs:", "1")])?;
     ensure!(layer(metrics, "landlock")? == 1.0 && layer(metrics, "seccomp")? == 1.0);
     ensure!(layer(metrics, "user")? == 0.0);
+    // The record of the session would stay for a client that is cut off.
+    drop(client);
     nebd.terminate(RECOVERY_LIMIT)?;
     ensure!(
         !socket.exists() && !rig.dir().join("device.sock").exists(),

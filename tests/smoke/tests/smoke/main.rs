@@ -11,8 +11,9 @@
 //!    and are in cluster/chunkserver/tests/store.
 //! 2. A volume has one writer: `two_gateways::a_forced_open_fences_the_first_gateway`.
 //! 3. A write never arrives late:
-//!    `late_messages::a_first_attempt_does_not_land_after_a_newer_write` and
-//!    `two_gateways::waiting_writes_do_not_overwrite_those_of_another_gateway`.
+//!    `late_messages::a_first_attempt_does_not_land_after_a_newer_write`,
+//!    `two_gateways::waiting_writes_do_not_overwrite_those_of_another_gateway` and
+//!    `restarted_nebd`.
 //! 4. Open volumes survive the metadata servers:
 //!    `unmounted_metadata::guests_go_on_while_the_metadata_server_has_lost_its_disk`.
 //! 5. A fault is latency, not an error: `unavailability` has a test for each policy.
@@ -39,6 +40,7 @@ mod nbd_tls;
 mod nvme;
 mod quotas;
 mod replicas;
+mod restarted_nebd;
 mod shared_memory;
 mod takeover;
 mod tenants;

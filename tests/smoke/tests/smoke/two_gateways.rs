@@ -146,11 +146,18 @@ fn waiting_writes_do_not_overwrite_those_of_another_gateway() {
     cluster.gateway.start().expect("starts");
     let (receiver, errors) = answers(receiver, 1).expect("the waiting client is answered");
     assert_eq!(errors, [ESHUTDOWN]);
-    // New clients see the newest data. The old client can not continue.
-    let mut fresh = first.connect().expect("connects");
-    assert_eq!(read(&mut fresh, HELD), 3);
-    write(&mut fresh, HELD, 4);
+    // The old client cannot continue, not even over a new connection.
+    send_write(&mut sender, HELD, 4);
+    assert_eq!(answers(receiver, 1).expect("is answered").1, [ESHUTDOWN]);
+    let (mut sender, receiver) = first.connect().expect("connects").split().expect("splits");
     send_write(&mut sender, HELD, 5);
     assert_eq!(answers(receiver, 1).expect("is answered").1, [ESHUTDOWN]);
-    assert_eq!(read(&mut fresh, HELD), 4);
+
+    // A new export has the newest data.
+    drop(first);
+    let mut fresh = cluster.export("disk", false).expect("export");
+    let mut client = fresh.connect().expect("connects");
+    assert_eq!(read(&mut client, HELD), 3);
+    write(&mut client, HELD, 6);
+    fresh.nebd.terminate(RECOVERY_LIMIT).expect("ends");
 }

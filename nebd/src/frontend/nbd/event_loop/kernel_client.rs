@@ -43,12 +43,8 @@ impl EventLoop {
         self.next_connection += 1;
         let socket = attachment.attach(id, ask)?;
         self.poller.add(socket.as_fd(), id.0, EventFlags::IN)?;
-        let mut connection = Connection::of_kernel(id, socket, now);
-        if self.volume.lost {
-            // The kernel knows the volume as it was before somebody else wrote it.
-            connection.fence();
-        }
-        self.connections.insert(id, connection);
+        self.connections.insert(id, Connection::of_kernel(id, socket, now));
+        self.record.set_has_clients(true);
         Ok(())
     }
 
@@ -97,6 +93,7 @@ impl EventLoop {
             && self.stopping.is_none()
         {
             tracing::info!(device = %attachment.device, "device disconnected");
+            self.record.set_has_clients(false);
             self.stopping = Some(now + super::STOP_LIMIT);
         }
     }

@@ -57,7 +57,7 @@ impl Rig {
             resources: VhostResources {
                 listener: Listener::unix(&path).expect("binds"),
                 status: StatusFile::claim(dir.path(), Kind::Vhost, "disk0").expect("claims"),
-                takeover: None,
+                record: Arc::new(crate::backend::session_record::tests::open(dir.path(), false)),
                 rings: Vec::new(),
             },
             hello: Gateway::hello(false),
@@ -407,14 +407,13 @@ fn a_guest_is_told_of_a_new_size() {
 }
 
 #[test]
-fn a_lost_volume_is_wanted_back_by_the_next_front_end() {
+fn a_lost_volume_is_not_opened_for_the_next_front_end() {
     let rig = Rig::open(1);
-    rig.reports.put(Report::Lost { worker: 0 });
+    rig.reports.put(Report::Lost);
     rig.accept(1 << 30);
     let mut front = rig.connect();
-    assert!(matches!(rig.told(0)[..], [Order::Reopen]));
-    rig.obeyed(0, Done::Other);
     assert_eq!(front.ask(17), 4);
+    assert!(rig.orders[0].take().is_empty());
     rig.end().expect("ends well");
 }
 

@@ -15,10 +15,6 @@ struct Member {
     orders: Arc<Mailbox<Order>>,
     /// The worker has opened the volume, or was told to.
     joined: bool,
-    /// The worker has reported that the volume is lost, and was not told to reopen it since.
-    lost: bool,
-    /// The worker had reported that before the volume was last reopened.
-    told_lost: bool,
     /// The worker has queues.
     busy: bool,
     /// The worker still has requests of an abandoned connection.
@@ -45,8 +41,6 @@ impl WorkerPool {
         let members = workers.into_iter().enumerate().map(|(number, orders)| Member {
             orders,
             joined: number == 0,
-            lost: false,
-            told_lost: false,
             busy: false,
             abandoning: false,
             others: 0,
@@ -101,7 +95,7 @@ impl WorkerPool {
                     }
                 }
                 Order::Abandon => self.abandon(),
-                everyone @ (Order::Join(_) | Order::Reopen | Order::End) => {
+                everyone @ (Order::Join(_) | Order::End) => {
                     debug_assert!(false, "not an order of a device: {everyone:?}");
                 }
             }
@@ -122,28 +116,6 @@ impl WorkerPool {
             member.abandoning = true;
             member.orders.put(Order::Abandon);
         }
-    }
-
-    /// Reopens the lost volume for a front-end that connected afterwards.
-    pub(crate) fn reopen(&mut self) {
-        for member in self.members.iter_mut().filter(|member| member.joined) {
-            member.told_lost = std::mem::replace(&mut member.lost, false);
-            member.tell(Order::Reopen);
-        }
-    }
-
-    /// Handles a worker's report that the volume is lost. If other workers reported the same loss
-    /// before the front-end connected, the worker reopens the volume as they did. It does so once
-    /// only; otherwise two hosts would take the volume from each other for ever. Returns whether
-    /// the volume is lost for now.
-    pub(crate) fn lost(&mut self, worker: usize) -> bool {
-        let reopened = self.members.iter().any(|member| member.told_lost);
-        let Some(member) = self.members.get_mut(worker) else { return false };
-        member.lost = !reopened || std::mem::replace(&mut member.told_lost, true);
-        if !member.lost {
-            member.tell(Order::Reopen);
-        }
-        member.lost
     }
 
     /// Records that a worker has executed an order.

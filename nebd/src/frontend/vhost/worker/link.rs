@@ -119,8 +119,7 @@ impl Worker {
             Next::GiveUp(reason) => anyhow::bail!(reason),
             Next::Fenced => {
                 self.lost = true;
-                self.was_lost = true;
-                self.setup.reports.put(Report::Lost { worker: self.setup.number });
+                self.setup.reports.put(Report::Lost);
                 for entry in self.table.drain() {
                     self.fail(entry, Fault::Fenced);
                 }

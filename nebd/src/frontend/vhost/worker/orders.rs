@@ -75,11 +75,6 @@ impl Worker {
             Order::Join(hello) => {
                 self.backend.join(|| self.setup.link(*hello, self.now));
             }
-            Order::Reopen => {
-                if std::mem::take(&mut self.lost) {
-                    self.backend.reopen(self.now);
-                }
-            }
             Order::End => {
                 self.ended = true;
                 return;
@@ -92,11 +87,8 @@ impl Worker {
         let queue = start.queue;
         let next_available = start.next_available;
         match ServedQueue::new(start, self.setup.pace, &self.poller, QUEUES + u64::from(queue)) {
-            Ok(mut served) => {
+            Ok(served) => {
                 self.setup.metrics.resubmitted.inc_by(served.queue.orphans() as u64);
-                if self.was_lost {
-                    served.fenced = served.queue.orphans();
-                }
                 if let Some(old) = self.queues.insert(queue, served) {
                     old.end(&self.poller);
                 }

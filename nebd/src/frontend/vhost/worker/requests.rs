@@ -89,14 +89,12 @@ impl Worker {
         let command =
             if pieces_of(chain) > PIECES_MAX { Command::Refused(TOO_LARGE) } else { command };
 
-        let fenced = self.lost || served.fenced > 0;
-        served.fenced = served.fenced.saturating_sub(1);
         let original = (served.returned > 0).then_some(ChainId { queue: number, head: chain.head });
         served.returned = served.returned.saturating_sub(1);
         served.loan.note_fetch(self.now);
 
         let (written, outcome) = match command {
-            Command::Block { op, range, fua } if !fenced => {
+            Command::Block { op, range, fua } if !self.lost => {
                 let mut data = self.spare.pop().unwrap_or_default();
                 std::mem::swap(
                     &mut data,

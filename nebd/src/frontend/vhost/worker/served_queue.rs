@@ -42,9 +42,6 @@ pub(crate) struct ServedQueue {
     /// The queue was enabled at some time. Requests that an earlier process fetched are then
     /// executed, even if the queue is disabled before it stops.
     was_enabled: bool,
-    /// Number of heads, next to be fetched, that were requested before another session held the
-    /// volume: they fail.
-    pub fenced: usize,
     /// Since when the next chain refers to memory that is not mapped; the front-end may be about to
     /// map it.
     pub outside_since: Option<Instant>,
@@ -83,7 +80,6 @@ impl ServedQueue {
             queue: Queue::start(&mut start)?,
             enabled: start.enabled,
             was_enabled: start.enabled,
-            fenced: 0,
             outside_since: None,
             broken: false,
             stopping: false,

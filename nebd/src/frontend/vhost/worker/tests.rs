@@ -66,12 +66,13 @@ impl Setting {
         let (orders, reports) =
             (Arc::new(Mailbox::new().expect("fd")), Arc::new(Mailbox::new().expect("fd")));
         let size = Arc::default();
+        let dir = tempfile::tempdir().expect("temporary directory");
         let setup = Setup {
             number: 0,
             gateway: gateway.path(),
             export: Export::new("disk0", 0),
             size: Arc::clone(&size),
-            takeover: None,
+            record: Arc::new(crate::backend::session_record::tests::open(dir.path(), false)),
             unflushed: Arc::default(),
             pace: Pace { requests: 0, ..Pace::USUAL },
             serial: Arc::new(OnceLock::from("disk0".to_owned())),
@@ -360,23 +361,15 @@ fn a_broken_queue_is_told_and_can_be_started_anew() {
 }
 
 #[test]
-fn a_lost_volume_fails_requests_until_it_is_had_again() {
+fn a_lost_volume_fails_all_requests() {
     let mut place = Setting::serving();
     place.write(0, 0, 0, 512);
     place.link.request();
     place.link.say(Message::Lost);
-    assert!(matches!(place.report(), Report::Lost { worker: 0 }));
+    assert!(matches!(place.report(), Report::Lost));
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 1));
     place.write(4, 0, 0, 512);
     assert_eq!((place.used(), place.status(4)), (vec![(4, 1)], 1));
-    place.orders.put(Order::Reopen);
-    assert_eq!(place.done(), Done::Other);
-    let (link, mode) = place.gateway.accept(OnUnavailable::Wait);
-    assert_eq!(mode, Mode::Open);
-    place.link = link;
-    place.write(8, 0, 0, 512);
-    place.link.finish_next();
-    assert_eq!((place.used(), place.status(8)), (vec![(8, 1)], 0));
 }
 
 #[test]
@@ -457,16 +450,12 @@ fn what_was_asked_before_another_had_the_volume_is_not_written_over_what_that_on
     place.orders.put(Order::Abandon);
     place.link.request();
     place.link.say(Message::Lost);
-    assert!(matches!(place.report(), Report::Lost { worker: 0 }));
+    assert!(matches!(place.report(), Report::Lost));
     assert_eq!(place.done(), Done::Abandoned);
-    place.orders.put(Order::Reopen);
-    assert_eq!(place.done(), Done::Other);
-    place.welcome(OnUnavailable::Wait);
     place.start(Some(&region));
     assert_eq!((place.used(), place.status(0)), (vec![(0, 1)], 1), "fenced");
     place.write(4, 0, 0, 512);
-    place.link.finish_next();
-    assert_eq!((place.used(), place.status(4)), (vec![(4, 1)], 0));
+    assert_eq!((place.used(), place.status(4)), (vec![(4, 1)], 1));
 }
 
 #[test]
