@@ -113,18 +113,23 @@ impl SessionRecord {
     pub fn update(&self, hello: &mut Hello) {
         let state = self.state.lock();
         hello.instance = hello.instance.of_export(state.details.export);
-        hello.features &= !FEATURE_FIRST_LINK;
-        if !state.is_welcomed {
-            hello.features |= FEATURE_FIRST_LINK;
+        if let Some(LastWelcome { waits, session, .. }) = state.last {
+            if !state.is_welcomed || hello.mode == Mode::Open || hello.features & FEATURE_WAITS != 0
+            {
+                hello.mode = Mode::Resume { epoch: Epoch::new(session.epoch) };
+                hello.identity = Identity::new(session.identity.0, session.identity.1);
+            }
+            if !waits {
+                hello.features &= !FEATURE_WAITS;
+            }
         }
 
-        let Some(LastWelcome { waits, session, .. }) = state.last else { return };
-        if hello.mode == Mode::Open || hello.features & (FEATURE_FIRST_LINK | FEATURE_WAITS) != 0 {
-            hello.mode = Mode::Resume { epoch: Epoch::new(session.epoch) };
-            hello.identity = Identity::new(session.identity.0, session.identity.1);
-        }
-        if !waits {
-            hello.features &= !FEATURE_WAITS;
+        // A nebd of release 0.3.0 leaves its session, but not the number of its export. The gateway
+        // would take its successor for another export.
+        let is_own_number = hello.mode == Mode::Open || self.inherited.is_some();
+        hello.features &= !FEATURE_FIRST_LINK;
+        if !state.is_welcomed && is_own_number {
+            hello.features |= FEATURE_FIRST_LINK;
         }
     }
 
@@ -378,6 +383,20 @@ pub(crate) mod tests {
         let next = hello(&open(dir.path(), false));
         assert_eq!((next.mode, next.features), (resume(5), FEATURE_FIRST_LINK));
         assert_eq!(next.instance, first.instance);
+    }
+
+    #[test]
+    fn the_successor_of_a_released_nebd_does_not_claim_the_number_of_an_export() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut of_device = Hello::new("a".parse().expect("a name"), InstanceId(1));
+        of_device.mode = resume(4);
+        open(dir.path(), false).update(&mut of_device);
+        assert_eq!((of_device.mode, of_device.features), (resume(4), 0));
+
+        let released = r#"{"version":1,"waits":false,"session":{"epoch":4,"identity":[1,2]}}"#;
+        std::fs::write(dir.path().join("a.turn"), format!("{released:160}")).expect("writes");
+        let next = hello(&open(dir.path(), true));
+        assert_eq!((next.mode, next.features), (resume(4), 0));
     }
 
     #[test]
