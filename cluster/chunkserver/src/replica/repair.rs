@@ -46,7 +46,7 @@ use spline_types::{
 };
 use spline_wire::chunk_messages::{Reply, encode_request};
 use spline_wire::{Caller, Kind};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -307,11 +307,14 @@ async fn repair_range(
     let end = Instant::now() + SERIES_LIMIT;
 
     let mut failure = None;
-    for block in verify(blocks).await? {
+    let mut damaged = VecDeque::from(verify(blocks.clone()).await?);
+    while let Some(block) = damaged.pop_front() {
         if failure > Some(RepairFailure::NoSource) && Instant::now() >= end {
             map.suspect(block);
-        // One repair may restore the neighbours too.
-        } else if !verify(block..block + 1).await?.is_empty() {
+        } else if verify(block..block + 1).await?.is_empty() {
+            // One repair has restored the neighbours too.
+            damaged = verify(block + 1..blocks.end).await?.into();
+        } else {
             failure = failure.max(repair(shared, group, server, id, block).await.err());
         }
     }
@@ -462,8 +465,13 @@ impl Damage<'_> {
         let is_unknown = self.chunk.is_unknown(block).await?;
         let begun = self.progress().begun;
 
-        let peers =
-            self.group.status().voters.into_iter().filter(|peer| *peer != self.group.node());
+        let voters = self.group.status().voters;
+        // A new replica learns its members only after its first transfer.
+        if voters.is_empty() {
+            return Ok(Err(RepairFailure::NotYet));
+        }
+
+        let peers = voters.into_iter().filter(|peer| *peer != self.group.node());
         let receivers = self.group.awaiting_snapshot();
         let fetch = async |peer| {
             let caller = server.caller(peer).ok_or(RepairFailure::Unreachable)?;

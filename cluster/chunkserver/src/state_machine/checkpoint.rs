@@ -13,8 +13,8 @@
 //! Fence: mark count u32, (volume u64, epoch u64, floor u64)* | deleted count u32, (volume u64)*.
 //!
 //! Sections: count u32, (tag u32, length u32, bytes)*. New content gets a new section. A reader
-//! must know every section with an even tag, and skips unknown ones with an odd tag. Tag 1 is taken:
-//! older builds write it. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
+//! must know every section with an even tag, and skips unknown ones with an odd tag. Older builds
+//! write tag 1. Tag 2: the chunks, count u32, (volume u64, index u32, map as in
 //! [`crate::store::chunk_map`])*. Tag 4, instead of tag 2: the part of a [map
 //! file](super::checkpoint::map_file) that has the chunks, number u64 | bytes u64. A running
 //! replica writes tag 4. Before a kept map stands 0x80 u8 | its end u64. Tag 6, only if a volume

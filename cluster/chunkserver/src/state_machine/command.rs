@@ -16,8 +16,8 @@
 //! - Kind 9, fill: volume u64 | chunk index u64 | stripe id u64 | first block u64. The payload has
 //!   whole blocks.
 //! - Kind 10, set shards: a [table](super::fence::coding).
-//! - Kind 11, outvote: volume u64 | chunk index u64 | end of the map u64 | log index u64. The payload
-//!   has for each verdict: node u64 | block u32 | checksum u32, or 0 if that stays.
+//! - Kind 11, outvote: volume u64 | chunk index u64 | end of the map u64 | log index u64. The
+//!   payload has for each verdict: node u64 | block u32 | checksum u32, or 0 if that stays.
 //!
 //! [`NewStripe`]: crate::store::chunk_store::NewStripe
 //!

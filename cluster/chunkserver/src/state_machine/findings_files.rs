@@ -37,7 +37,9 @@ pub(super) fn load_damage(dir: &Path) -> BlockStates {
     };
     loaded.unwrap_or_else(|why| {
         let path = path.display();
-        tracing::warn!(%path, why, "cannot read the list of damaged blocks, run spline cluster scrub");
+        tracing::warn!(
+            %path, why, "cannot read the list of damaged blocks, run spline cluster scrub"
+        );
         BlockStates::new()
     })
 }

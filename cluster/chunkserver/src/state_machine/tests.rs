@@ -539,8 +539,8 @@ async fn a_bit_that_flipped_is_found_though_the_log_is_applied_again() {
     }
 }
 
-/// The receiver has missed one write, of 4 KiB at `missed`. Returns whether it has the sender's first
-/// block after a transfer in which that is damaged.
+/// The receiver has missed one write, of 4 KiB at `missed`. Returns whether it has the sender's
+/// first block after a transfer in which that is damaged.
 async fn is_rescued(level: Level, missed: u32, is_sum_lost: bool) -> bool {
     use std::os::unix::fs::FileExt;
     let id = chunk(1, 0);

@@ -11,8 +11,8 @@
 //! slot is sent once, [`manifest`] has the formats.
 //!
 //! [`comparison`] finds what a replica lacks, and [`queue`] decides whether its disk has room for
-//! that. [`supervision`] takes space back from both sides. [`rescue`] keeps sound blocks that arrive
-//! damaged. Invariants: `catches_up`.
+//! that. [`supervision`] takes space back from both sides. [`rescue`] keeps sound blocks that
+//! arrive damaged. Invariants: `catches_up`.
 
 mod admission;
 mod comparison;

@@ -55,7 +55,7 @@ impl KnownDamage {
         }
     }
 
-    /// Replaces the state of a known block, after a look at all maps. `None` if it is sound or gone.
+    /// Replaces the state of a known block, after a look at all maps. `None` removes it.
     pub fn update(&self, chunk: ChunkId, block: u32, state: Option<BlockState>) {
         let mut blocks = self.blocks();
         match (state, blocks.get_mut(&(chunk, block))) {

@@ -169,7 +169,7 @@ fn a_torn_block_is_no_damage_after_a_second_start_either() {
         replica.apply(4).await;
         replica.shared.store.disk().io.flush().await.expect("is written");
         replica.stop();
-        // Of the block, only one sector of the last entry has reached the slot before the power cut.
+        // Only one sector of the last entry has reached the slot before the power cut.
         write_slot(0, &[1; 4096]);
         write_slot(2048, &[4; 512]);
         let mut replica = Replica::open(&dir).await;

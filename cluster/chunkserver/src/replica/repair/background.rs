@@ -1,5 +1,5 @@
-//! Repairs the known damaged blocks of a replica, and forgets those that were overwritten, discarded
-//! or deleted. It keeps their list in a file.
+//! Repairs the known damaged blocks of a replica, and forgets those that were overwritten,
+//! discarded or deleted. It keeps their list in a file.
 //!
 //! Started by the copyset. Must not know: who has found a block, who reads the list. Invariants:
 //! `one_bad_block_is_one`.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// How long transfers to new replicas wait for a peer that may have the blocks: enough for a restart.
+/// How long transfers to new replicas wait for a peer that may have the blocks and restarts.
 const PEER_WAIT: Duration = Duration::from_secs(30);
 /// A transfer that waits asks again within this time. Later damage gets a wait of its own.
 const ASK_AGAIN_LIMIT: Duration = Duration::from_secs(120);
