@@ -36,6 +36,23 @@ fn a_write_reaches_every_replica_and_reads_need_the_leader() {
 }
 
 #[test]
+fn a_lease_does_not_confirm_a_leadership() {
+    let (_dirs, mut nodes) = three();
+    write(&nodes, 1, "one");
+    let at = until("a leader is confirmed", || {
+        let at = leader(&nodes);
+        nodes[at].run(nodes[at].group.confirm_leadership()).is_ok().then_some(at)
+    });
+
+    let alone = nodes.remove(at);
+    for follower in nodes {
+        follower.kill();
+    }
+    let confirmed = alone.run(alone.group.confirm_leadership());
+    assert!(matches!(confirmed, Err(ProposeError::NotLeader { .. })), "{confirmed:?}");
+}
+
+#[test]
 fn acked_is_durable_when_all_hosts_die_at_once() {
     let (dirs, mut nodes) = three();
     for i in 0..50 {
