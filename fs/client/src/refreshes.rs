@@ -1,5 +1,6 @@
 //! The answered queries whose replies wait for work on the kernel's pages: attributes that show
-//! another mount's change of an open file, and seeks over data that may be only in a mapping.
+//! another mount's change of an open file, seeks over data that may be only in a mapping, and reads
+//! behind the end of a file that has shrunk.
 //!
 //! Their slots stay unanswered, so the next connection or client simply asks again.
 
@@ -8,6 +9,7 @@ use crate::kernel::{Invalidation, Kernel, Reply};
 use crate::pages::Pages;
 use crate::slots::{Operation, Request};
 use crate::state::State;
+use bytes::Bytes;
 use spline_files::{Attributes, Change, ChangeNumber, Ino, Query, ToServer};
 use spline_process::clock::Moment;
 use std::collections::BTreeMap;
@@ -29,6 +31,8 @@ pub(crate) enum Goal {
     Show(Attributes),
     /// The pages from this offset on are written back. The server is then asked again.
     WriteBack { ino: Ino, offset: u64 },
+    /// The reads before this offset have their replies. The read at it then gets no bytes.
+    PastEnd { ino: Ino, offset: u64 },
 }
 
 #[derive(Clone, Copy)]
@@ -77,6 +81,14 @@ impl Refreshes {
 impl Refresh {
     /// Returns false when it has replied.
     fn advance(&mut self, number: ChangeNumber, cx: &mut Context) -> bool {
+        if let Goal::PastEnd { ino, offset } = self.goal {
+            if cx.state.slots.has_read_before(ino, offset) {
+                return true;
+            }
+            cx.pages.note_short_read(ino, offset);
+            cx.reply(number, Reply::Bytes(Bytes::new()));
+            return false;
+        }
         if let Step::AwaitsReads(last) = self.step {
             self.step = self.begin(number, last, cx).unwrap_or(self.step);
         }
@@ -94,11 +106,7 @@ impl Refresh {
             self.step = cx.ask_again(number);
             return true;
         };
-        if let Some(slot) = cx.state.slots.get(number) {
-            let reply = Reply::Attributes { attributes, timeout: Duration::ZERO };
-            cx.kernel.reply(slot.request.value.caller, Ok(reply));
-        }
-        cx.state.slots.remove(&mut cx.state.records, number);
+        cx.reply(number, Reply::Attributes { attributes, timeout: Duration::ZERO });
         false
     }
 
@@ -107,6 +115,7 @@ impl Refresh {
         let file = match self.goal {
             Goal::Show(file) if cx.pages.has_shrunk(&file) => return Some(cx.ask_again(number)),
             Goal::Show(file) => file,
+            Goal::PastEnd { .. } => return None,
             Goal::WriteBack { ino, .. } if cx.is_reading(ino, last) => return None,
             Goal::WriteBack { ino, offset } => {
                 let pages = Invalidation::PagesFrom { ino, offset };
@@ -146,6 +155,13 @@ impl Context<'_> {
         if !self.is_reading(ino, self.state.slots.last_unanswered()) {
             self.pages.drop_any(ino, self.invalidations, self.kernel);
         }
+    }
+
+    fn reply(&mut self, number: ChangeNumber, reply: Reply) {
+        if let Some(slot) = self.state.slots.get(number) {
+            self.kernel.reply(slot.request.value.caller, Ok(reply));
+        }
+        self.state.slots.remove(&mut self.state.records, number);
     }
 
     fn ask_again(&mut self, number: ChangeNumber) -> Step {

@@ -243,6 +243,21 @@ impl Replies<'_> {
         must_wait
     }
 
+    /// Of the short reads under way, the kernel takes the size only from the first reply. If that
+    /// lay behind the end, `sendfile` would send zeros up to there.
+    fn delays_empty_read(&mut self, request: &Request, answer: &Answer) -> bool {
+        let Operation::Query(Query::Read { ino, offset, .. }) = request.operation else {
+            return false;
+        };
+        let must_wait = matches!(&answer.result, Ok(Value::Bytes(bytes)) if bytes.is_empty())
+            && self.state.slots.has_read_before(ino, offset);
+        if must_wait {
+            let goal = Goal::PastEnd { ino, offset };
+            self.refreshes.begin(ChangeNumber(answer.id), goal, self.state);
+        }
+        must_wait
+    }
+
     fn update_caches(&mut self, request: &Request, answer: &Answer, until: Moment) {
         let cause = match request.change() {
             _ if request.changed_file().is_none() => Cause::NoChange,
@@ -328,6 +343,7 @@ impl Replies<'_> {
             _ if self.delays_lock(request, answer) || self.delays_append(request, answer) => return,
             _ if self.delays_new_attributes(request, answer) => return,
             _ if self.delays_seek(request, answer) => return,
+            _ if self.delays_empty_read(request, answer) => return,
             Purpose::Flush => self.reply_to_flush(request, answer),
             _ => {
                 let Some(reply) = self.reply_of(request, answer, lease).transpose() else { return };

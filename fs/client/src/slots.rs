@@ -324,6 +324,14 @@ impl Slots {
         slots.filter(|slot| slot.is_parked()).map(|slot| &slot.request.value)
     }
 
+    /// Whether a read of a file that begins before `end` is unanswered.
+    pub(crate) fn has_read_before(&self, file: Ino, end: u64) -> bool {
+        self.unanswered().any(|request| match request.operation {
+            Operation::Query(Query::Read { ino, offset, .. }) => ino == file && offset < end,
+            _ => false,
+        })
+    }
+
     /// Whether a change has been waiting for its answer since then.
     pub(crate) fn has_change_sent_by(&self, moment: Moment) -> bool {
         self.unanswered.iter().map(|number| &self.all[number]).any(|slot| {

@@ -496,3 +496,19 @@ fn the_pages_of_an_open_file_stay_only_while_its_lease_is_renewed() {
     }
     assert_eq!(scene.client.kernel.invalidations, [Invalidation::Pages(FILE)]);
 }
+
+#[test]
+fn a_read_behind_the_end_gets_its_reply_after_the_read_that_meets_the_end() {
+    let mut scene = Scene::with_size(10);
+    let calls = [0, 4096].map(|offset| {
+        let query = Query::Read { ino: FILE, offset, length: 4096 };
+        scene.client.call(Call::Query { handle: Some(scene.handle), query })
+    });
+    let Some(ToServer::Query { id, .. }) = scene.client.outbox.pop() else { panic!("not sent") };
+    let empty = Answer::bare(id, Ok(Value::Bytes("".into())));
+    scene.client.take_message(ToMount::Answer(empty), Moment::now());
+    assert_eq!(scene.client.kernel.replies.get(&calls[1]), None);
+
+    scene.serve();
+    assert_eq!(scene.client.kernel.replies[&calls[1]], Ok(Reply::Bytes("".into())));
+}
