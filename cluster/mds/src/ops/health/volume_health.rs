@@ -95,6 +95,7 @@ impl VolumeHealth {
 }
 
 /// Judges volumes at one moment, without the reports, so that heartbeats go on meanwhile.
+#[derive(Default)]
 pub(crate) struct VolumeSurvey {
     /// Only the copysets that are not healthy.
     copysets: HashMap<CopysetId, VolumeHealth>,
@@ -106,7 +107,7 @@ impl VolumeSurvey {
     /// `copysets` are all of the cluster.
     pub(crate) fn of(scene: &Scene, copysets: impl Iterator<Item = impl Borrow<Health>>) -> Self {
         let layout = ShardLayout::of(scene);
-        let mut survey = Self { copysets: HashMap::new(), volumes: HashMap::new() };
+        let mut survey = Self::default();
         for copyset in copysets {
             survey.add(scene, &layout, copyset.borrow());
         }
@@ -145,21 +146,32 @@ impl VolumeSurvey {
         *worst = health.max(*worst);
     }
 
-    fn is_all_healthy(&self) -> bool {
-        self.copysets.is_empty() && self.volumes.is_empty()
+    /// Only restored metadata may have lost the parent of a clone.
+    fn is_all_healthy(&self, state: &MetaState) -> bool {
+        self.copysets.is_empty() && self.volumes.is_empty() && state.history() == 0
     }
 
     /// A clone also has the health of its layers.
     pub(crate) fn health(&self, state: &MetaState, volume: &Volume) -> VolumeHealth {
-        if self.is_all_healthy() {
+        if self.is_all_healthy(state) {
             return VolumeHealth::Healthy;
         }
-        let all = state.copysets_read_by(volume).filter_map(|id| self.copysets.get(&id));
+        let of_copysets = if self.copysets.is_empty() {
+            None
+        } else {
+            state.copysets_read_by(volume).filter_map(|id| self.copysets.get(&id).copied()).max()
+        };
+
         // The snapshots of a flattened clone still read through to its layers.
         let has_snapshots = state.snapshots().of_volume(volume.id).any(|(_, it)| it.layered);
         let is_layered = volume.lineage.layered || has_snapshots;
         let owners = state.volumes_below(volume).filter(|_| is_layered).chain([volume.id]);
-        all.chain(owners.filter_map(|id| self.volumes.get(&id))).max().copied().unwrap_or_default()
+        let of_owners = owners.filter_map(|id| self.volumes.get(&id).copied());
+
+        let mut parents = state.layers(volume).filter_map(|layer| state.owner(layer.id.volume));
+        let lacks_parent = parents.any(|it| it.lineage.layered && it.has_lost_layer());
+        let of_parents = lacks_parent.then_some(VolumeHealth::Damaged);
+        of_owners.chain(of_copysets).chain(of_parents).max().unwrap_or_default()
     }
 
     /// The higher, the more a volume needs an operator. A loss that is not accepted comes first.
@@ -171,7 +183,7 @@ impl VolumeSurvey {
     /// How many volumes have each health, by its name.
     pub(crate) fn count(&self, state: &MetaState) -> Vec<(&'static str, usize)> {
         let mut counts = [0; VolumeHealth::ALL.len()];
-        if self.is_all_healthy() {
+        if self.is_all_healthy(state) {
             counts[VolumeHealth::Healthy as usize] = state.volume_count();
         } else {
             state.volumes().for_each(|volume| counts[self.health(state, volume) as usize] += 1);

@@ -5,7 +5,9 @@ use crate::fixtures::{create_volume, open_session};
 use crate::ops::chunkservers::salvage::ShardCount;
 use crate::ops::health::volume_health::{VolumeHealth, VolumeSurvey};
 use spline_metadata::command::coding::{CodingCommand, ReportedShards};
+use spline_metadata::command::snapshots::{Cut, NewClone, Part, SnapshotCommand, Turns};
 use spline_metadata::record::Gateway;
+use spline_metadata::record::snapshots::{SnapshotId, Source};
 use spline_types::SegmentIndex;
 use spline_types::coding::{CodingReport, ShardId, ShardTable};
 use spline_types::damage::{Damage, Unreadable};
@@ -97,9 +99,13 @@ impl CodedLab {
 
     /// That of the coded volume, and of the other one.
     fn health(&self) -> [VolumeHealth; 2] {
+        [CODED, PLAIN].map(|volume| self.health_of(volume))
+    }
+
+    fn health_of(&self, id: VolumeId) -> VolumeHealth {
         let scene = self.lab.scene(self.now);
         let survey = VolumeSurvey::of(&scene, Survey::of(&scene).copysets.iter());
-        [CODED, PLAIN].map(|id| survey.health(scene.state, scene.state.volume(id).expect("exists")))
+        survey.health(scene.state, scene.state.volume(id).expect("exists"))
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -126,6 +132,36 @@ fn a_volume_with_an_unreadable_block_is_damaged_and_named() {
     lab.hear(sound(), Damage::default(), &[]);
     assert_eq!(lab.health(), [Healthy, Healthy]);
     assert!(lab.kinds().is_empty(), "{:?}", lab.kinds());
+}
+
+#[test]
+fn a_clone_shares_the_damage_of_its_parent() {
+    let mut lab = CodedLab::apart();
+    let state = &mut lab.lab.state;
+    let parent = state.volume(PLAIN).expect("exists").clone();
+    let id = SnapshotId { volume: PLAIN, era: parent.lineage.era };
+    let parts = vec![Part { id, epoch: parent.epoch, name: "base".parse().ok() }];
+    let cut = Cut { parts, scheduled: false, now_ms: 1 };
+    for command in [SnapshotCommand::BeginCut(cut.clone()), SnapshotCommand::FinishCut(cut)] {
+        state.apply(&Command::Snapshots(command)).expect("is cut");
+    }
+    let clone = NewClone {
+        name: "clone".parse().expect("a name"),
+        size: parent.size,
+        block_size: parent.block_size,
+        on_unavailable: parent.on_unavailable,
+        source: Source::Snapshot(id),
+        layer: state.as_layer(id).expect("is ready"),
+        places: vec![Turns(vec![COPYSET])],
+        now_ms: 1,
+        attributes: Default::default(),
+    };
+    state.apply(&Command::Snapshots(SnapshotCommand::Clone(clone))).expect("is cloned");
+
+    for (damaged, health) in [(PLAIN, VolumeHealth::Damaged), (CODED, VolumeHealth::Healthy)] {
+        lab.hear(sound(), block_of(damaged), &[]);
+        assert_eq!(lab.health_of(VolumeId::new(3)), health);
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Snapshots, rollbacks and clones of which the backup knows nothing, or too much.
 
 use super::*;
+use crate::ops::health::volume_health::{VolumeHealth, VolumeSurvey};
 use crate::ops::soft_state::inventory::BitmapSummary;
 use spline_metadata::command::recovery::{Past, ReportedLayer, Rollback};
 use spline_metadata::command::snapshots::{Cut, Done, Part, SnapshotCommand};
@@ -225,7 +226,10 @@ fn a_lost_layer_of_unknown_size_grows_with_its_volume() {
 fn a_gateway_that_tells_late_of_no_layer_ends_the_loss() {
     let mut rig = end(upgraded(rig(&[])), tells(1, 5, past(4, 1, &[]), Some(64)));
     assert_eq!(rig.state.parent(rig.volume(3)).as_deref(), Some("(lost)"));
+    assert_eq!(VolumeSurvey::default().health(&rig.state, rig.volume(3)), VolumeHealth::Damaged);
+
     rig.log(open_clone(1, &[]));
+    assert_eq!(VolumeSurvey::default().health(&rig.state, rig.volume(3)), VolumeHealth::Healthy);
     assert_eq!(rig.state.parent(rig.volume(3)), None);
 }
 
