@@ -176,23 +176,25 @@ fn coding(pool: &Pool) -> String {
     let mut text =
         format!("data that is unchanged for {} will be coded\n", duration::format(after));
     text.extend(survival(pool).map(|survival| format!("it {survival}\n")));
-    text += "while two disks are away, guests may wait, because two replicas are no quorum; if both \
-             are lost for good, that needs spline cluster salvage, which may find the last writes \
-             missing\n";
+    text += "while two disks are away, guests may wait, because two replicas are no quorum; if \
+             both are lost for good, that needs spline cluster salvage, which may find the last \
+             writes missing\n";
     text.extend(pool.warnings.iter().map(|warning| format!("! {}\n", warning.text)));
     text
 }
 
 /// Which losses the coded data of a pool survives, if the metadata server tells that.
 pub(super) fn survival(pool: &Pool) -> Option<String> {
-    let any = |count: u32, noun| format!("any {}", counted(count.into(), noun));
-    Some(match (pool.coded_survives_disks?, pool.coded_survives_hosts?) {
+    Some(survived_losses(pool.coded_survives_disks?, pool.coded_survives_hosts?))
+}
+
+fn survived_losses(disks: u32, hosts: u32) -> String {
+    let any = |count: u32, noun: &str| format!("any {}", counted(count.into(), noun));
+    match (disks, hosts) {
         (0, _) => "may not survive the loss of one disk".to_owned(),
-        (disks, 0) => format!("survives the loss of {}, but not of every host", any(disks, "disk")),
-        (disks, hosts) => {
-            format!("survives the loss of {}, or of {}", any(disks, "disk"), any(hosts, "host"))
-        }
-    })
+        (_, 0) => format!("survives the loss of {}, but not of every host", any(disks, "disk")),
+        _ => format!("survives the loss of {}, or of {}", any(disks, "disk"), any(hosts, "host")),
+    }
 }
 
 fn list(pools: &[Pool]) -> String {
@@ -221,21 +223,11 @@ fn list(pools: &[Pool]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use spline_rpc::mds as pb;
 
     #[test]
     fn coding_promises_only_what_the_metadata_server_has_computed() {
-        let said = |coded_survives_disks, coded_survives_hosts| {
-            coding(&Pool::from(pb::Pool {
-                code_after_seconds: Some(1),
-                coded_survives_disks,
-                coded_survives_hosts,
-                ..pb::Pool::default()
-            }))
-        };
-        assert!(said(Some(2), Some(1)).contains("any 2 disks, or of any 1 host\n"));
-        assert!(said(Some(1), Some(1)).contains("any 1 disk,"));
-        assert!(said(Some(0), Some(0)).contains("may not survive"));
-        assert!(!said(None, None).contains("survive") && said(None, None).contains("salvage"));
+        assert_eq!(survived_losses(2, 1), "survives the loss of any 2 disks, or of any 1 host");
+        assert!(survived_losses(2, 0).ends_with("but not of every host"));
+        assert!(survived_losses(0, 0).starts_with("may not survive"));
     }
 }

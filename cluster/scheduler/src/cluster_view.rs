@@ -3,7 +3,7 @@
 use super::projected_load::REPLICA_BYTES;
 use crate::copyset_members::Site;
 use crate::salvage_plan::TERM_STEP;
-use crate::survival::Place;
+use crate::survival::Location;
 use crate::topology::{ServerState, ShardState, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::coding::Shards;
@@ -221,8 +221,8 @@ impl ServerView {
     }
 
     /// Where its shards lie.
-    pub(crate) fn place(&self) -> Place<'_> {
-        Place { host: &self.host, device: &self.device }
+    pub(crate) fn place(&self) -> Location<'_> {
+        Location { host: &self.host, device: &self.device }
     }
 
     /// The chunkserver as a member of new copysets.

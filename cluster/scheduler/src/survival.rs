@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// Where a shard lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place<'a> {
+pub struct Location<'a> {
     /// Its host.
     pub host: &'a str,
     /// Its device on that host; empty if that is unknown.
@@ -31,11 +31,11 @@ pub struct Survival {
 
 impl Survival {
     /// That of stripes with shards at these places.
-    pub fn of(shards: &[Place]) -> Self {
+    pub fn of(shards: &[Location]) -> Self {
         let is_vague = |host| shards.iter().any(|it| it.host == host && it.device.is_empty());
         let disks = shards
             .iter()
-            .map(|it| if is_vague(it.host) { Place { device: "", ..*it } } else { *it });
+            .map(|it| if is_vague(it.host) { Location { device: "", ..*it } } else { *it });
         Self { disks: losses(disks), hosts: losses(shards.iter().map(|it| it.host)) }
     }
 
@@ -110,7 +110,7 @@ mod tests {
 
     /// Each word is a host's letter, followed by the name of a device.
     fn survival(shards: &str) -> [u32; 2] {
-        let places = shards.split(' ').map(|it| Place { host: &it[..1], device: &it[1..] });
+        let places = shards.split(' ').map(|it| Location { host: &it[..1], device: &it[1..] });
         let Survival { disks, hosts } = Survival::of(&Vec::from_iter(places));
         [disks, hosts]
     }

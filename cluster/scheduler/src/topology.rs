@@ -175,7 +175,7 @@ impl Topology {
     /// Stores the report of a chunkserver.
     pub fn report(&mut self, id: ChunkserverId, mut heartbeat: Heartbeat, now: Instant) {
         self.damage.take(id, &heartbeat);
-        self.shards.take_censuses(id, &mut heartbeat);
+        self.shards.take_inventories(id, &mut heartbeat);
         self.report_replicas(id, &mut heartbeat, now);
         self.shards.take_held(id, &mut heartbeat);
         // A restart makes a chunkserver forget what it has found, but repairs nothing.

@@ -2,8 +2,8 @@
 
 use crate::mds as pb;
 use spline_types::coding::{
-    CodingOrder, CodingOrders, CodingReport, HeldShard, SHARDS, ShardAssignment, ShardCensus,
-    ShardChange, ShardId, ShardTable,
+    CodingOrder, CodingOrders, CodingReport, HeldShard, SHARDS, ShardAssignment, ShardChange,
+    ShardId, ShardInventory, ShardTable,
 };
 use spline_types::damage::{Damage, Unreadable};
 use spline_types::{ChunkserverId, CopysetId, VolumeId};
@@ -68,21 +68,21 @@ impl From<pb::Damage> for Damage {
     }
 }
 
-impl From<ShardCensus> for pb::ShardCensus {
-    fn from(census: ShardCensus) -> Self {
+impl From<ShardInventory> for pb::ShardInventory {
+    fn from(inventory: ShardInventory) -> Self {
         Self {
-            listed: list(census.listed),
-            version: census.table.version,
-            shards: list(census.table.iter()),
-            best: list(census.best.into_iter().flatten()),
-            lost_volumes: census.lost.into_iter().map(VolumeId::get).collect(),
-            doubted_volumes: census.doubted.into_iter().map(VolumeId::get).collect(),
+            listed: list(inventory.listed),
+            version: inventory.table.version,
+            shards: list(inventory.table.iter()),
+            best: list(inventory.best.into_iter().flatten()),
+            lost_volumes: inventory.lost.into_iter().map(VolumeId::get).collect(),
+            doubted_volumes: inventory.doubted.into_iter().map(VolumeId::get).collect(),
         }
     }
 }
 
-impl From<pb::ShardCensus> for ShardCensus {
-    fn from(told: pb::ShardCensus) -> Self {
+impl From<pb::ShardInventory> for ShardInventory {
+    fn from(told: pb::ShardInventory) -> Self {
         Self {
             listed: list(told.listed),
             table: ShardTable { version: told.version, shards: six(told.shards) },
@@ -151,7 +151,7 @@ impl From<CodingOrders> for pb::CodingOrders {
             starts: it.starts,
             change: it.change.map(change),
             given_up: it.given_up.into_iter().map(ChunkserverId::get).collect(),
-            census: it.census.map(|shards| pb::ShardList { shards: list(shards) }),
+            inventory: it.inventory.map(|shards| pb::ShardList { shards: list(shards) }),
         };
         let assignment = |it: ShardAssignment| pb::ShardAssignment {
             copyset: it.copyset.get(),
@@ -188,7 +188,7 @@ impl From<pb::CodingOrders> for CodingOrders {
             starts: it.starts,
             change: it.change.map(change),
             given_up: it.given_up.into_iter().map(ChunkserverId::new).collect(),
-            census: it.census.map(|told| list(told.shards)),
+            inventory: it.inventory.map(|told| list(told.shards)),
         };
         let assignment = |it: pb::ShardAssignment| ShardAssignment {
             copyset: CopysetId::new(it.copyset),

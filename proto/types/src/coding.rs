@@ -135,8 +135,8 @@ pub struct CodingOrder {
     /// Members that an operator has given up. Their logs keep no fragment from being deleted.
     pub given_up: Vec<ChunkserverId>,
     /// Set while a salvage may be needed: all shards of the copyset on running disks, sorted. Each
-    /// replica answers with a [`ShardCensus`].
-    pub census: Option<Vec<ShardId>>,
+    /// replica answers with a [`ShardInventory`].
+    pub inventory: Option<Vec<ShardId>>,
 }
 
 /// A shard that a chunkserver should hold.
@@ -221,9 +221,9 @@ pub struct CodingReport {
 }
 
 /// What a replica could read if it went on alone, with its whole log. It has compared its stripes
-/// with the fragments of the shards that [`CodingOrder::census`] names.
+/// with the fragments of the shards that [`CodingOrder::inventory`] names.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ShardCensus {
+pub struct ShardInventory {
     /// The shards that it has listed.
     pub listed: Vec<ShardId>,
     /// The table at the end of its log.

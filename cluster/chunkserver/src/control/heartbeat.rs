@@ -320,7 +320,7 @@ fn report_of(id: CopysetId, copyset: &Copyset, orders: &OrderStatus) -> CopysetR
         durable: status.durable,
         stopped: status.role == Role::Stopped,
         transfer: copyset.shared().transfer_space(),
-        census: copyset.census(),
+        inventory: copyset.inventory(),
         ..CopysetReport::default()
     };
 

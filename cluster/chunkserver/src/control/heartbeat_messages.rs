@@ -9,7 +9,7 @@ use super::admission_messages::Process;
 use crate::replica::scrub::{Progress, ScrubRequest};
 use spline_disk::DiskSpeed;
 use spline_raft::{Symptom, Thresholds};
-use spline_types::coding::{CodingOrders, CodingReport, HeldShard, ShardCensus};
+use spline_types::coding::{CodingOrders, CodingReport, HeldShard, ShardInventory};
 use spline_types::damage::Damage;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Epoch, Era, Level, ReplicaId, VolumeId};
@@ -129,8 +129,8 @@ pub(crate) struct CopysetReport {
     pub is_behind: bool,
     /// The blocks in its slots that no peer could repair. Any replica reports this and the next.
     pub damage: Damage,
-    /// Its answer to the order for a census.
-    pub census: Option<ShardCensus>,
+    /// Its answer to the order for an inventory.
+    pub inventory: Option<ShardInventory>,
 }
 
 /// What the metadata server orders in its answer.

@@ -5,11 +5,11 @@
 //! entry was applied), `fence_before_serve` (a read with a newer epoch first makes that epoch
 //! durable through the log; a write has its epoch in its own entry), `bounded`.
 
-pub(crate) mod census;
 mod coded_blocks;
 pub(crate) mod coding;
 pub mod fast_read;
 mod freeing;
+pub(crate) mod inventory;
 mod local_reads;
 pub mod reads;
 mod snapshots;
@@ -110,7 +110,7 @@ pub struct Copyset {
     fencing: tokio::sync::Mutex<()>,
     grants: Mutex<Grants>,
     coding: CodingProgress,
-    census: spline_types::lock::Mutex<Option<census::TakenCensus>>,
+    inventory: spline_types::lock::Mutex<Option<inventory::TakenInventory>>,
     /// Replicas that were asked to lead because data can not be read here. Held while leadership
     /// is transferred.
     asked_for_data: tokio::sync::Mutex<TransferAttempts>,
@@ -143,7 +143,7 @@ impl Copyset {
             fencing: tokio::sync::Mutex::new(()),
             grants: Mutex::default(),
             coding: CodingProgress::default(),
-            census: spline_types::lock::Mutex::default(),
+            inventory: spline_types::lock::Mutex::default(),
             asked_for_data: tokio::sync::Mutex::default(),
             asked_for_room: tokio::sync::Mutex::default(),
         }

@@ -11,7 +11,7 @@ pub(crate) mod directories;
 
 use crate::blocking::blocking;
 use crate::metrics::Metrics;
-use crate::replica::copyset::{Copyset, census, coding, node_of};
+use crate::replica::copyset::{Copyset, coding, inventory, node_of};
 use crate::replica::server_state::ServerState;
 use crate::shards::shard_store::ShardStore;
 use crate::state_machine::checkpoint::{FILE_NAME, Meta};
@@ -492,7 +492,7 @@ impl Copysets {
         tokio::spawn(supervise(Arc::clone(&shared)));
         let copyset = Arc::new(Copyset::new(shared, group, Arc::clone(&self.server)));
         tokio::spawn(coding::run(Arc::clone(&copyset)));
-        tokio::spawn(census::run(Arc::clone(&copyset)));
+        tokio::spawn(inventory::run(Arc::clone(&copyset)));
         self.idle().remove(&key);
         self.running.write().expect("no panic under the lock").insert(id, Arc::clone(&copyset));
         Ok(copyset)

@@ -368,7 +368,7 @@ fn replica_report(from: ChunkserverId, report: pb::CopysetReport) -> ReplicaRepo
         awaiting_snapshot: ids(report.awaiting_snapshot),
         copied: report.copied_bytes,
         damage: report.damage.map(Into::into).unwrap_or_default(),
-        census: report.census.map(Into::into),
+        inventory: report.inventory.map(Into::into),
     }
 }
 

@@ -2,14 +2,14 @@
 //! that cannot be read. Pure. Invariant: `healthy_is_readable`.
 //!
 //! The metadata's table of shards is only what a leader has last reported. A survivor may never
-//! have seen it, so its own census decides. Without one, nothing is assumed in a volume's favour.
+//! have seen it, so its own inventory decides. Without one, the verdicts assume the worst.
 
 use super::{Plan, Planner};
 use crate::topology::ShardState;
 use spline_metadata::record::Copyset;
 use spline_metadata::record::salvage::{Start, Verdict};
 use spline_metadata::refusal::Refusal;
-use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardCensus, ShardChange, ShardId};
+use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardChange, ShardId, ShardInventory};
 use spline_types::{ChunkserverId, CopysetId, Level, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,26 +106,26 @@ impl Planner<'_> {
     ) -> Result<DataLoss, Refusal> {
         let Self { state, topology, now, .. } = *self;
         let reader = survivor.or(topology.leader(id, now).map(|leader| leader.chunkserver));
-        let asked = topology.census_order(state, id, row, now);
-        let census = reader.and_then(|reader| topology.census(id, reader));
-        let census = census.filter(|census| Some(&census.listed) == asked.as_ref());
-        let lacks_census = census.is_none() && asked.is_some();
-        let awaits_report = lacks_census
+        let asked = topology.inventory_order(state, id, row, now);
+        let inventory = reader.and_then(|reader| topology.inventory(id, reader));
+        let inventory = inventory.filter(|inventory| Some(&inventory.listed) == asked.as_ref());
+        let lacks_inventory = inventory.is_none() && asked.is_some();
+        let awaits_report = lacks_inventory
             && reader.is_none_or(|reader| topology.newest_level(reader) >= Level::BLOCK_REPAIR);
 
-        let shards = match census {
-            Some(census) => census.best,
+        let shards = match inventory {
+            Some(inventory) => inventory.best,
             None if topology.may_have_stripes(id, row, now) => row.shards.table.shards,
-            None if lacks_census && survivor.is_some() => {
+            None if lacks_inventory && survivor.is_some() => {
                 return Ok(DataLoss { is_unknown: true, awaits_report, ..DataLoss::default() });
             }
             None => None,
         };
         let Some(shards) = shards else { return Ok(DataLoss::default()) };
 
-        let remains = self.remains(id, row, shards, census);
+        let remains = self.remains(id, row, shards, inventory);
         let lacks_fragments = remains.serving < DATA_FRAGMENTS
-            || census.is_some_and(|it| !it.lost.is_empty() || !it.doubted.is_empty());
+            || inventory.is_some_and(|it| !it.lost.is_empty() || !it.doubted.is_empty());
         if let Some(away) = remains.away
             && lacks_fragments
             && remains.possible >= DATA_FRAGMENTS
@@ -141,9 +141,9 @@ impl Planner<'_> {
             )));
         }
 
-        let mut loss = match census {
-            Some(census) => self.by_census(id, row, census, &remains)?,
-            None => self.without_census(id, row, survivor.is_some(), &remains),
+        let mut loss = match inventory {
+            Some(inventory) => self.by_inventory(id, row, inventory, &remains)?,
+            None => self.without_inventory(id, row, survivor.is_some(), &remains),
         };
         loss.awaits_report |= awaits_report;
         if remains.possible < DATA_FRAGMENTS {
@@ -163,15 +163,16 @@ impl Planner<'_> {
         id: CopysetId,
         row: &Copyset,
         shards: [ShardId; SHARDS],
-        census: Option<&ShardCensus>,
+        inventory: Option<&ShardInventory>,
     ) -> Remains {
         let state_of = |shard: ShardId| {
             let state = self.topology.shard_state(self.state, id, shard, self.now);
-            let is_deleted = state.serves() && census.is_some_and(|it| !it.listed.contains(&shard));
+            let is_deleted =
+                state.serves() && inventory.is_some_and(|it| !it.listed.contains(&shard));
             let is_lost = is_deleted || self.lost.contains(&shard.chunkserver);
             if is_lost { ShardState::Lost } else { state }
         };
-        let tables = [census.map(|it| it.table).unwrap_or_default(), row.shards.table];
+        let tables = [inventory.map(|it| it.table).unwrap_or_default(), row.shards.table];
 
         let mut remains = Remains::default();
         for (position, shard) in shards.into_iter().enumerate() {
@@ -188,28 +189,31 @@ impl Planner<'_> {
         remains
     }
 
-    fn by_census(
+    fn by_inventory(
         &self,
         id: CopysetId,
         row: &Copyset,
-        census: &ShardCensus,
+        inventory: &ShardInventory,
         remains: &Remains,
     ) -> Result<DataLoss, Refusal> {
         let mut loss = DataLoss::default();
-        loss.lost.extend(&census.lost);
-        loss.doubted.extend(&census.doubted);
+        loss.lost.extend(&inventory.lost);
+        loss.doubted.extend(&inventory.doubted);
 
-        let needs_others = census.best != census.table.shards;
+        let needs_others = inventory.best != inventory.table.shards;
         if self.state.level() >= Level::BLOCK_REPAIR {
-            if needs_others || census.best != row.shards.table.shards {
-                let numbers = census.listed.iter().map(|shard| shard.number);
-                let versions = [row.shards.next_table().version, census.table.version];
+            if needs_others || inventory.best != row.shards.table.shards {
+                let numbers = inventory.listed.iter().map(|shard| shard.number);
+                let versions = [row.shards.next_table().version, inventory.table.version];
                 let version = numbers.chain(versions).max().unwrap_or(0).saturating_add(1);
-                loss.adoption =
-                    Some(ShardChange { version, adopted: census.best, ..ShardChange::default() });
+                loss.adoption = Some(ShardChange {
+                    version,
+                    adopted: inventory.best,
+                    ..ShardChange::default()
+                });
             }
         } else if needs_others && remains.serving >= DATA_FRAGMENTS {
-            let own = census.table.iter().filter(|shard| census.listed.contains(shard));
+            let own = inventory.table.iter().filter(|shard| inventory.listed.contains(shard));
             if own.count() < DATA_FRAGMENTS {
                 return Err(Refusal::precondition(format!(
                     "coded data needs a shard that its last replica does not know, and only a \
@@ -220,13 +224,13 @@ impl Planner<'_> {
                     Level::BLOCK_REPAIR
                 )));
             }
-            // The census is about other shards than those with which the copyset goes on.
+            // The inventory is about other shards than those with which the copyset goes on.
             loss.is_unknown = true;
         }
         Ok(loss)
     }
 
-    fn without_census(
+    fn without_inventory(
         &self,
         id: CopysetId,
         row: &Copyset,

@@ -2,7 +2,7 @@
 
 use super::HealthReport;
 use spline_types::LogPosition;
-use spline_types::coding::{CodingReport, HeldShard, ShardCensus};
+use spline_types::coding::{CodingReport, HeldShard, ShardInventory};
 use spline_types::damage::Damage;
 use spline_types::space::{Fill, TransferSpace};
 use spline_types::{ChunkserverId, CopysetId, Level, ReplicaId, VolumeId};
@@ -164,5 +164,5 @@ pub struct ReplicaReport {
     /// The blocks in its slots that no peer could repair.
     pub damage: Damage,
     /// What it could read of its stripes if it went on alone.
-    pub census: Option<ShardCensus>,
+    pub inventory: Option<ShardInventory>,
 }

@@ -4,7 +4,9 @@ use super::{Heartbeat, ReplicaReport, Topology};
 use spline_metadata::MetaState;
 use spline_metadata::record::coding::Shards;
 use spline_metadata::record::{Copyset, is_majority};
-use spline_types::coding::{CodingReport, DATA_FRAGMENTS, HeldShard, SHARDS, ShardCensus, ShardId};
+use spline_types::coding::{
+    CodingReport, DATA_FRAGMENTS, HeldShard, SHARDS, ShardId, ShardInventory,
+};
 use spline_types::{ChunkserverId, CopysetId, ReplicaId, VolumeId};
 use std::collections::HashMap;
 use std::time::Instant;
@@ -44,7 +46,7 @@ struct DiskShards {
     held: Vec<HeldShard>,
     starts: u64,
     /// Of its replicas.
-    censuses: HashMap<CopysetId, ShardCensus>,
+    inventories: HashMap<CopysetId, ShardInventory>,
 }
 
 impl ShardReports {
@@ -56,11 +58,11 @@ impl ShardReports {
         disk.held.sort_unstable();
     }
 
-    /// Takes the censuses out of a heartbeat.
-    pub(super) fn take_censuses(&mut self, id: ChunkserverId, heartbeat: &mut Heartbeat) {
+    /// Takes the inventories out of a heartbeat.
+    pub(super) fn take_inventories(&mut self, id: ChunkserverId, heartbeat: &mut Heartbeat) {
         let told =
-            heartbeat.replicas.iter_mut().filter_map(|it| Some((it.copyset, it.census.take()?)));
-        self.disks.entry(id).or_default().censuses = told.collect();
+            heartbeat.replicas.iter_mut().filter_map(|it| Some((it.copyset, it.inventory.take()?)));
+        self.disks.entry(id).or_default().inventories = told.collect();
     }
 
     /// Takes the shards out of a leader's report. What a new leader cannot know yet stays as its
@@ -140,10 +142,10 @@ impl Topology {
         self.shards.disks.get(&id).map_or(&[], |disk| &disk.held)
     }
 
-    /// The shards of a copyset on running disks, sorted, if its replicas should take a census of
-    /// them. That is so while it has no quorum, and while it has too few shards but disks have
+    /// The shards of a copyset on running disks, sorted, if its replicas should take an inventory
+    /// of them. That is so while it has no quorum, and while it has too few shards but disks have
     /// others.
-    pub fn census_order(
+    pub fn inventory_order(
         &self,
         state: &MetaState,
         copyset: CopysetId,
@@ -196,9 +198,9 @@ impl Topology {
         (has_others || (!has_quorum && has_had_shards)).then_some(held)
     }
 
-    /// The census in the last report of a replica.
-    pub fn census(&self, copyset: CopysetId, id: ChunkserverId) -> Option<&ShardCensus> {
-        self.shards.disks.get(&id)?.censuses.get(&copyset)
+    /// The inventory in the last report of a replica.
+    pub fn inventory(&self, copyset: CopysetId, id: ChunkserverId) -> Option<&ShardInventory> {
+        self.shards.disks.get(&id)?.inventories.get(&copyset)
     }
 
     /// Whether a copyset has coded blocks that cannot be read, of volumes that its report does not

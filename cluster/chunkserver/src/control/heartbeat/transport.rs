@@ -338,7 +338,7 @@ fn copyset_of(report: CopysetReport) -> pb::CopysetReport {
             .collect(),
         coding: report.coding.map(Into::into),
         damage: (!report.damage.is_empty()).then(|| report.damage.into()),
-        census: report.census.map(Into::into),
+        inventory: report.inventory.map(Into::into),
         reclaimed_volumes: report.reclaimed.into_iter().map(VolumeId::get).collect(),
         orders_done: report
             .orders_done

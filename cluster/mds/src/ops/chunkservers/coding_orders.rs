@@ -27,11 +27,11 @@ pub(super) fn orders(
 ) -> CodingOrders {
     let mut orders = CodingOrders::default();
     for (copyset, row) in state.copysets_of(id) {
-        let census = topology.census_order(state, copyset, row, now);
-        if row.shards != Shards::default() || census.is_some() {
+        let inventory = topology.inventory_order(state, copyset, row, now);
+        if row.shards != Shards::default() || inventory.is_some() {
             orders
                 .copysets
-                .push(CodingOrder { census, ..order(state, topology, copyset, row, now) });
+                .push(CodingOrder { inventory, ..order(state, topology, copyset, row, now) });
         }
     }
     if !orders.copysets.is_empty() {
@@ -53,9 +53,9 @@ pub(super) fn orders(
             continue;
         }
 
-        let census = topology.census_order(state, copyset, row, now);
+        let inventory = topology.inventory_order(state, copyset, row, now);
         let report = topology.coding(copyset).filter(|report| report.is_settled);
-        if census.is_some_and(|shards| shards.contains(&shard)) {
+        if inventory.is_some_and(|shards| shards.contains(&shard)) {
             // A salvage may need it, so it stays, and the members may list it.
             let members = members(row);
             orders.shards.push(ShardAssignment { copyset, number, joins: false, members });
@@ -91,7 +91,7 @@ fn order(
     lost.retain(|shard| is_gone(shard.chunkserver) || row.shards.written_off.contains(shard));
 
     let mut given_up = members(row);
-    // An older build would salvage from such a member without a census.
+    // An older build would salvage from such a member without an inventory.
     given_up.retain(|id| is_gone(*id) && state.level() >= Level::BLOCK_REPAIR);
 
     let is_short =
@@ -108,6 +108,6 @@ fn order(
         change: row.shards.change,
         lost,
         given_up,
-        census: None,
+        inventory: None,
     }
 }

@@ -111,7 +111,7 @@ impl Cluster {
         };
         self.context.meta_log.read(check).await??;
 
-        // A census may show a reason to refuse, which must come before the ban.
+        // An inventory may show a reason to refuse, which must come before the ban.
         let (planned, unreadable) =
             if is_confirmed { self.plan_with_counts(lost).await? } else { self.plan(lost)? };
         if planned.is_empty() && unreadable.is_empty() {

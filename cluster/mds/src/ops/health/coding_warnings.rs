@@ -9,7 +9,7 @@ use super::phrases::names;
 use super::shard_layout::ShardLayout;
 use crate::condition::causes::Source;
 use crate::condition::{Condition, Kind, Writes, named};
-use spline_scheduler::survival::Place;
+use spline_scheduler::survival::Location;
 use spline_types::Fault;
 use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
 use spline_types::ordered::set_of;
@@ -127,7 +127,7 @@ fn warn_of_crowding(condition: &mut Condition, scene: &Scene, survey: &Survey) {
 
     let mut pools = BTreeMap::new();
     let shared = survey.copysets.iter().filter_map(|copyset| {
-        let Place { host, device } = layout.shared_device(copyset)?;
+        let Location { host, device } = layout.shared_device(copyset)?;
         let has_six =
             *pools.entry(copyset.pool).or_insert_with(|| layout.has_six_devices(copyset.pool));
         has_six.then(|| format!("{device} of {host}"))

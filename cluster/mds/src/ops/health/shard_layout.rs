@@ -5,7 +5,7 @@
 
 use super::copyset_survey::Health;
 use super::{Scene, is_trial};
-use spline_scheduler::survival::{Place, SHARDS_TOGETHER_MAX, Survival};
+use spline_scheduler::survival::{Location, SHARDS_TOGETHER_MAX, Survival};
 use spline_scheduler::topology::ShardState;
 use spline_types::coding::SHARDS;
 use spline_types::ordered::set_of;
@@ -28,8 +28,8 @@ impl<'a> ShardLayout<'a> {
         Self { scene: *scene, hosts }
     }
 
-    fn place(&self, id: ChunkserverId) -> Option<Place<'a>> {
-        Some(Place { host: self.hosts.get(&id)?, device: self.scene.topology.device(id) })
+    fn place(&self, id: ChunkserverId) -> Option<Location<'a>> {
+        Some(Location { host: self.hosts.get(&id)?, device: self.scene.topology.device(id) })
     }
 
     /// The chunkservers of the shards whose data still exists.
@@ -56,7 +56,7 @@ impl<'a> ShardLayout<'a> {
     }
 
     /// A device that is known to have two shards of a copyset.
-    pub(super) fn shared_device(&self, copyset: &Health) -> Option<Place<'a>> {
+    pub(super) fn shared_device(&self, copyset: &Health) -> Option<Location<'a>> {
         let places = self.holders(copyset).into_iter().filter_map(|id| self.place(id));
         let places = Vec::from_iter(places.filter(|place| !place.device.is_empty()));
         (1..places.len()).find(|at| places[..*at].contains(&places[*at])).map(|at| places[at])

@@ -4,7 +4,7 @@
 use super::*;
 use crate::salvage_plan::DataLoss;
 use spline_metadata::command::coding::{CodingCommand, ReportedShards};
-use spline_types::coding::{HeldShard, ShardCensus, ShardId, ShardTable};
+use spline_types::coding::{HeldShard, ShardId, ShardInventory, ShardTable};
 use spline_types::damage::{Damage, Unreadable};
 
 fn shard(disk: u32) -> ShardId {
@@ -20,9 +20,14 @@ fn new_table() -> ShardTable {
 }
 
 /// What the survivor finds on the disks 1, 4, 5 and 7.
-fn census() -> ShardCensus {
+fn inventory() -> ShardInventory {
     let listed = [1, 4, 5, 7].map(shard).into();
-    ShardCensus { listed, table: old_table(), best: new_table().shards, ..ShardCensus::default() }
+    ShardInventory {
+        listed,
+        table: old_table(),
+        best: new_table().shards,
+        ..ShardInventory::default()
+    }
 }
 
 /// Chunkservers that neither run nor are `down` are named as lost.
@@ -30,7 +35,7 @@ struct Outage {
     level: Level,
     running: &'static [u32],
     down: &'static [u32],
-    census: Option<ShardCensus>,
+    inventory: Option<ShardInventory>,
     damage: Damage,
     evidence: Evidence,
 }
@@ -41,7 +46,7 @@ impl Outage {
             level: Level::BLOCK_REPAIR,
             running: &[1, 4, 5, 7],
             down: &[],
-            census: Some(census()),
+            inventory: Some(inventory()),
             damage: Damage::default(),
             evidence: with_older(),
         }
@@ -68,7 +73,7 @@ impl Outage {
             let own = ReplicaReport {
                 copyset: COPYSET,
                 replica: replica(1),
-                census: self.census.clone(),
+                inventory: self.inventory.clone(),
                 damage: self.damage.clone(),
                 ..ReplicaReport::default()
             };
@@ -106,10 +111,10 @@ fn a_survivor_adopts_the_shard_that_it_has_missed() {
 }
 
 #[test]
-fn four_shards_in_the_row_prove_nothing_without_a_current_census() {
-    let outdated = ShardCensus { listed: [1, 4, 5, 6, 7].map(shard).into(), ..census() };
-    for census in [None, Some(outdated)] {
-        let (verdict, loss) = Outage { census, ..Outage::new() }.judge().expect("a plan");
+fn four_shards_in_the_row_prove_nothing_without_a_current_inventory() {
+    let outdated = ShardInventory { listed: [1, 4, 5, 6, 7].map(shard).into(), ..inventory() };
+    for inventory in [None, Some(outdated)] {
+        let (verdict, loss) = Outage { inventory, ..Outage::new() }.judge().expect("a plan");
         assert_eq!(verdict, Some(Verdict::Unknown));
         assert!(loss.awaits_report && loss.adoption.is_none());
     }
@@ -119,8 +124,11 @@ fn four_shards_in_the_row_prove_nothing_without_a_current_census() {
 fn lost_stripes_are_certain_also_if_writes_are_in_doubt() {
     let on_three_disks = |lost: Vec<VolumeId>, evidence| {
         let listed = [1, 4, 5].map(shard).into();
-        let census = Some(ShardCensus { listed, best: old_table().shards, lost, ..census() });
-        Outage { running: &[1, 4, 5], census, evidence, ..Outage::new() }.judge().expect("a plan")
+        let inventory =
+            Some(ShardInventory { listed, best: old_table().shards, lost, ..inventory() });
+        Outage { running: &[1, 4, 5], inventory, evidence, ..Outage::new() }
+            .judge()
+            .expect("a plan")
     };
 
     let (verdict, loss) = on_three_disks(vec![VOLUME], Evidence::default());
@@ -132,8 +140,10 @@ fn lost_stripes_are_certain_also_if_writes_are_in_doubt() {
 #[test]
 fn a_salvage_waits_for_a_shard_that_only_the_row_names() {
     let listed = [1, 4, 5].map(shard).into();
-    let census = ShardCensus { listed, best: old_table().shards, lost: vec![VOLUME], ..census() };
-    let outage = Outage { running: &[1, 4, 5], down: &[7], census: Some(census), ..Outage::new() };
+    let inventory =
+        ShardInventory { listed, best: old_table().shards, lost: vec![VOLUME], ..inventory() };
+    let outage =
+        Outage { running: &[1, 4, 5], down: &[7], inventory: Some(inventory), ..Outage::new() };
     let refusal = outage.judge().expect_err("7 may come back");
     assert!(refusal.message.contains("the shard on chunkserver 7"), "{refusal}");
 }

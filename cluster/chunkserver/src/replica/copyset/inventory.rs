@@ -17,7 +17,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use spline_raft::{LogCommand, LogPosition, Role};
-use spline_types::coding::{CodingOrders, DATA_FRAGMENTS, SHARDS, ShardCensus, ShardId};
+use spline_types::coding::{CodingOrders, DATA_FRAGMENTS, SHARDS, ShardId, ShardInventory};
 use spline_types::ordered::set_of;
 use spline_types::{ChunkId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,33 +25,33 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The pause between two looks whether a census is due.
+/// The pause between two looks whether an inventory is due.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A census is repeated after so long, even if neither the log nor the list of shards has changed.
+/// An inventory is repeated after so long, even if its log and its shards are the same.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 
 /// The fragments of each shard that was listed.
 type Listings = BTreeMap<ShardId, BTreeSet<FragmentId>>;
 
-/// A census, and what it is about.
-pub(super) struct TakenCensus {
-    census: ShardCensus,
+/// An inventory, and what it is about.
+pub(super) struct TakenInventory {
+    inventory: ShardInventory,
     log_end: Option<LogPosition>,
     at: Instant,
 }
 
 impl Copyset {
-    /// The last census, unless the log has grown since. A leader's log may never rest, but it makes
-    /// no stripe while shards are missing.
-    pub(crate) fn census(&self) -> Option<ShardCensus> {
-        let taken = self.census.lock();
+    /// The last inventory, unless the log has grown since. A leader's log may never rest, but it
+    /// makes no stripe while shards are missing.
+    pub(crate) fn inventory(&self) -> Option<ShardInventory> {
+        let taken = self.inventory.lock();
         let taken = taken.as_ref()?;
         let status = self.group.status();
         let is_current = taken.log_end == status.last_log || status.role == Role::Leader;
-        is_current.then(|| taken.census.clone())
+        is_current.then(|| taken.inventory.clone())
     }
 
-    async fn take_census(&self, shards: &[ShardId]) -> anyhow::Result<TakenCensus> {
+    async fn take_inventory(&self, shards: &[ShardId]) -> anyhow::Result<TakenInventory> {
         let status = self.group.status();
         let mut named = NamedStripes::new(self.fence().coding.clone());
         self.shared.drop_all_dead().await;
@@ -74,8 +74,8 @@ impl Copyset {
 
         let listings = try_join_all(shards.iter().map(|shard| self.list_shard(*shard))).await?;
         let listings = Listings::from_iter(shards.iter().copied().zip(listings));
-        let census = named.compare_with(&listings);
-        Ok(TakenCensus { census, log_end: status.last_log, at: Instant::now() })
+        let inventory = named.compare_with(&listings);
+        Ok(TakenInventory { inventory, log_end: status.last_log, at: Instant::now() })
     }
 
     async fn list_shard(&self, shard: ShardId) -> anyhow::Result<BTreeSet<FragmentId>> {
@@ -99,10 +99,10 @@ pub(crate) fn run(copyset: Arc<Copyset>) -> BoxFuture<'static, ()> {
 async fn follow_orders(copyset: &Copyset) {
     let id = copyset.shared.copyset;
     let mut orders = copyset.server.coding.subscribe();
-    let wanted = |orders: &CodingOrders| orders.of(id)?.census.clone();
+    let wanted = |orders: &CodingOrders| orders.of(id)?.inventory.clone();
     loop {
         let Some(shards) = wanted(&orders.borrow_and_update()) else {
-            *copyset.census.lock() = None;
+            *copyset.inventory.lock() = None;
             if orders.changed().await.is_err() {
                 return;
             }
@@ -110,17 +110,17 @@ async fn follow_orders(copyset: &Copyset) {
         };
 
         let log_end = copyset.group.status().last_log;
-        let is_current = copyset.census.lock().as_ref().is_some_and(|taken| {
-            taken.census.listed == shards
+        let is_current = copyset.inventory.lock().as_ref().is_some_and(|taken| {
+            taken.inventory.listed == shards
                 && taken.log_end == log_end
                 && taken.at.elapsed() < REPEAT_AFTER
         });
         if !is_current {
-            let taken = copyset.take_census(&shards).await;
+            let taken = copyset.take_inventory(&shards).await;
             if let Err(error) = &taken {
-                tracing::debug!(copyset = %id, "the census of shards is tried again: {error:#}");
+                tracing::debug!(copyset = %id, "the inventory of shards is tried again: {error:#}");
             }
-            *copyset.census.lock() = taken.ok();
+            *copyset.inventory.lock() = taken.ok();
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -196,7 +196,7 @@ impl NamedStripes {
         }
     }
 
-    fn compare_with(&self, listings: &Listings) -> ShardCensus {
+    fn compare_with(&self, listings: &Listings) -> ShardInventory {
         let table = self.coding.table();
         let best = table.shards.map(|own| self.best_shards(own, listings));
         let can_be_read = |stripe: &StripeId| {
@@ -217,7 +217,7 @@ impl NamedStripes {
                 lost.insert(chunk.volume);
             }
         }
-        ShardCensus {
+        ShardInventory {
             listed: listings.keys().copied().collect(),
             table,
             best,
@@ -305,21 +305,21 @@ mod tests {
         assert_eq!(raw(&replica().compare_with(&listings).lost), [1, 2]);
 
         listings.insert(shard(7, 2), fragments(4, &[1]));
-        let census = replica().compare_with(&listings);
-        assert_eq!(census.best.map(|best| best[4]), Some(shard(7, 2)));
-        assert_eq!(raw(&census.lost), [2]);
+        let inventory = replica().compare_with(&listings);
+        assert_eq!(inventory.best.map(|best| best[4]), Some(shard(7, 2)));
+        assert_eq!(raw(&inventory.lost), [2]);
 
         listings.insert(shard(8, 3), fragments(4, &[1, 2]));
-        let census = replica().compare_with(&listings);
-        assert_eq!(census.best.map(|best| best[4]), Some(shard(8, 3)));
-        assert!(census.lost.is_empty() && census.doubted.is_empty());
+        let inventory = replica().compare_with(&listings);
+        assert_eq!(inventory.best.map(|best| best[4]), Some(shard(8, 3)));
+        assert!(inventory.lost.is_empty() && inventory.doubted.is_empty());
     }
 
     #[test]
     fn a_stripe_that_was_deleted_without_the_replica_is_lost() {
-        let census = replica().compare_with(&first_shards(6, &[2]));
-        assert_eq!(census.best, census.table.shards);
-        assert_eq!(raw(&census.lost), [1]);
+        let inventory = replica().compare_with(&first_shards(6, &[2]));
+        assert_eq!(inventory.best, inventory.table.shards);
+        assert_eq!(raw(&inventory.lost), [1]);
     }
 
     #[test]
@@ -335,11 +335,11 @@ mod tests {
             named
         };
 
-        let census = recoded(false).compare_with(&first_shards(4, &[2, 3]));
-        assert!(census.lost.is_empty() && census.doubted.is_empty());
+        let inventory = recoded(false).compare_with(&first_shards(4, &[2, 3]));
+        assert!(inventory.lost.is_empty() && inventory.doubted.is_empty());
         assert_eq!(raw(&recoded(false).compare_with(&first_shards(4, &[1, 2])).lost), [1]);
 
-        let census = recoded(true).compare_with(&first_shards(4, &[2, 3]));
-        assert_eq!((raw(&census.lost), raw(&census.doubted)), (vec![], vec![1]));
+        let inventory = recoded(true).compare_with(&first_shards(4, &[2, 3]));
+        assert_eq!((raw(&inventory.lost), raw(&inventory.doubted)), (vec![], vec![1]));
     }
 }
