@@ -149,6 +149,10 @@ declare_metrics! {
             => "overwrite_waits", "times that an overwrite in a full pool has found no slots";
         pub repaired_fragments: Counter
             => "fragments_repaired", "missing or damaged fragments that were put again";
+        pub renewed_fragments: Counter
+            => "fragments_renewed", "fragments that were put again to get the newer checksums";
+        pub planned_chunks: Counter
+            => "chunks_planned", "chunks that the search for cold data has looked at";
         pub moved_bytes: Counter => "shard_moved_bytes", "bytes that were put into new shards";
         pub deleted_fragments: Counter
             => "fragments_deleted", "fragments deleted here, because no map names them";

@@ -3,11 +3,14 @@
 //!
 //! Must not know: chunks, maps, raft. [`client`] sends the [`messages`], and [`shard_store`]
 //! answers them. [`shard`] keeps fragments in slots, and names them in its [`index`]. [`stripes`]
-//! reads and writes whole stripes, with the arithmetic of [`codec`].
+//! reads, checks and repairs stripes. [`decoding`] works on their [`marked_blocks`], with the
+//! arithmetic of [`codec`].
 
 pub mod client;
 pub mod codec;
+pub mod decoding;
 mod index;
+pub mod marked_blocks;
 pub mod messages;
 mod shard;
 pub mod shard_store;

@@ -22,7 +22,7 @@ use crate::metrics::Metrics;
 use crate::replica::copyset::Copyset;
 use crate::replica::registry::Copysets;
 use crate::replica::repair::{HashRequest, Hashes};
-use crate::shards::stripes::{Checked, StripeError};
+use crate::shards::stripes::KnownFaults;
 use crate::store::chunk_map::{PART_BLOCKS, PARTS, Parts, parts_of};
 use crate::store::part_hash::HashMethod;
 use crate::store::stripe::StripeId;
@@ -448,7 +448,7 @@ impl Scrub {
         pass.old_bytes += bytes(old);
     }
 
-    /// A fragment counts as one block, and a shard that does not answer as a replica.
+    /// A shard that does not answer counts as a replica. A lost block counts if a map names it.
     async fn check_stripe(
         &self,
         copyset: &Copyset,
@@ -471,23 +471,28 @@ impl Scrub {
 
         pass.take(u64::from(stripe.fragment_blocks() * CHUNK_BLOCK_BYTES) * SHARDS as u64).await;
         let _memory = self.copysets.server().stripe_permits.acquire().await;
-        let checked = stripes.check(stripe).await;
+        let checked = stripes.check(stripe, KnownFaults::default()).await;
         // Its fragments may have been deleted meanwhile.
         let is_named = copyset.shared().keeps(chunk.key())
             && copyset.is_coded_so(chunk.key(), coded)
             && copyset.shared().shards().shards == Some(stripes.shards);
-        match checked {
-            _ if !is_named || !is_leader() => {}
-            Ok(Checked { damaged, repaired, unchecked }) => {
-                found.damaged += damaged;
-                found.repaired += repaired;
-                found.uncompared += unchecked;
-            }
-            Err(StripeError::Unreachable) => found.uncompared += 1,
-            Err(StripeError::Damaged) => {
-                found.damaged += 1;
-                copyset.suspect(stripe.id);
-            }
+        if !is_named || !is_leader() {
+            return;
+        }
+        let Ok(checked) = checked else { return found.uncompared += 1 };
+
+        let silent = checked.silent.iter().filter(|is_silent| **is_silent).count();
+        found.uncompared += silent as u64;
+        found.damaged += checked.damaged;
+        found.repaired += checked.repaired;
+        if let Some(loss) = checked.loss.as_ref().filter(|_| silent == 0) {
+            let named = copyset.shared().store.coded_of(chunk.key().chunk);
+            let lost = named.map_or(0, |named| named.blocks.intersection(&loss.lost).count());
+            found.damaged += u64::from(lost) + u64::from(checked.has_wrong_block);
+        }
+        let is_whole = checked.loss.is_none() && checked.damaged == checked.repaired;
+        if !is_whole || copyset.reports_loss(stripe.id) {
+            copyset.suspect(stripe.id);
         }
     }
 

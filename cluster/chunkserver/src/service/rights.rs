@@ -108,7 +108,11 @@ impl Rights {
         match self {
             Self::All => Ok(()),
             Self::Gateway | Self::Tenant(_) | Self::Worker | Self::Mds => Err(Denial::WrongRole),
-            Self::Chunkserver(_) if matches!(request.op, ShardOp::Read(..)) => Ok(()),
+            Self::Chunkserver(_)
+                if matches!(request.op, ShardOp::Read(..) | ShardOp::Examine(..)) =>
+            {
+                Ok(())
+            }
             Self::Chunkserver(id) if shards.has_member(request.copyset, id) => Ok(()),
             Self::Chunkserver(_) => Err(Denial::ForeignGroup),
         }

@@ -49,23 +49,6 @@ pub fn hash(data: &[Bytes; DATA_FRAGMENTS]) -> StripeHash {
     context.finish().as_ref().get_u128_le().to_le_bytes()
 }
 
-/// Returns the data that has this hash, from any four of the fragments. So a fragment whose
-/// checksums match wrong bytes is left out.
-pub fn recover(some: &SomeFragments, wanted: StripeHash) -> Option<[Bytes; DATA_FRAGMENTS]> {
-    let has = |set: u32, index: usize| (set >> index) & 1 == 1;
-    let is_there = |set: &u32| (0..SHARDS).all(|index| !has(*set, index) || some[index].is_some());
-    let sets = (0..1 << SHARDS).filter(|set: &u32| set.count_ones() as usize == DATA_FRAGMENTS);
-    sets.filter(is_there).find_map(|set| {
-        let four: SomeFragments =
-            std::array::from_fn(|index| some[index].clone().filter(|_| has(set, index)));
-        let data = match four {
-            [Some(a), Some(b), Some(c), Some(d), ..] => [a, b, c, d],
-            _ => decode(&four)?,
-        };
-        (hash(&data) == wanted).then_some(data)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,19 +68,12 @@ mod tests {
     }
 
     #[test]
-    fn any_two_fragments_may_be_missing_or_wrong_but_not_three() {
-        let (all, wanted) = (encode(data()).expect("encodes"), hash(&data()));
+    fn any_two_fragments_may_be_missing_but_not_three() {
+        let all = encode(data()).expect("encodes");
         assert!(is_decodable(&all));
         for bad in (0..1u32 << SHARDS).filter(|bad| bad.count_ones() <= 3) {
-            let expected = (bad.count_ones() < 3).then(data);
-            let with = |instead: Option<Bytes>| -> SomeFragments {
-                let is_bad = |index: usize| (bad >> index) & 1 == 1;
-                std::array::from_fn(|at| {
-                    if is_bad(at) { instead.clone() } else { Some(all[at].clone()) }
-                })
-            };
-            assert_eq!(decode(&with(None)), expected);
-            assert_eq!(recover(&with(Some(vec![3; 8].into())), wanted), expected);
+            let some = std::array::from_fn(|at| ((bad >> at) & 1 == 0).then(|| all[at].clone()));
+            assert_eq!(decode(&some), (bad.count_ones() < 3).then(data));
         }
     }
 }

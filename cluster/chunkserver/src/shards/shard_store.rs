@@ -6,6 +6,7 @@
 //! under another number, here or elsewhere.
 
 use super::AUDIT;
+use super::marked_blocks::MarkedBlocks;
 use super::messages::{MISSING, ShardOp, ShardRequest, decode_fragments, encode_fragments};
 use super::shard::{Blocks, Shard};
 use crate::blocking::blocking;
@@ -17,7 +18,7 @@ use crate::store::{Disk, StoreError};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use spline_atomic_file::sync_directory;
-use spline_types::coding::{CodingOrders, HeldShard, ShardAssignment};
+use spline_types::coding::{CodingOrders, HeldShard, SHARDS, ShardAssignment};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::lock::{Mutex, RwLock};
 use spline_types::space::SpacePriority;
@@ -87,7 +88,7 @@ impl ShardStore {
         for entry in entries {
             let entry = entry?;
             let Some(key) = entry.file_name().to_str().and_then(Key::parse) else { continue };
-            let shard = Shard::load(entry.path(), &self.disk.io).unwrap_or_else(|error| {
+            let shard = Shard::load(entry.path(), &self.disk).unwrap_or_else(|error| {
                 tracing::error!(copyset = %key.copyset, %error, "the index of a shard can not be read");
                 are_all_known = false;
                 None
@@ -118,9 +119,9 @@ impl ShardStore {
             }
 
             let shard = self.shards.read().get(&key).cloned().flatten();
-            if let Some(shard) = shard.filter(|it| it.is_in_doubt()) {
+            if let Some(shard) = shard.filter(|it| it.is_rewrite_due()) {
                 // As each change of an index, it must not be cancelled.
-                self.disk.io.runtime().spawn(async move { shard.end_doubt().await }.boxed());
+                self.disk.io.runtime().spawn(async move { shard.rewrite_index().await }.boxed());
             }
         }
     }
@@ -133,7 +134,7 @@ impl ShardStore {
         })
         .await?;
 
-        let shard = Shard::create(self.path(key), &self.disk.io).await?;
+        let shard = Shard::create(self.path(key), &self.disk).await?;
         self.shards.write().insert(key, Some(Arc::new(shard)));
         Ok(())
     }
@@ -196,7 +197,7 @@ impl ShardStore {
         let shard = self.shards.read().get(&Key { copyset, number }).cloned();
         let shard = shard.flatten().ok_or(MISSING)?;
         let carried = match &op {
-            ShardOp::Read(_, blocks) => blocks.len(),
+            ShardOp::Read(_, blocks) | ShardOp::Examine(_, blocks) => blocks.len(),
             _ => payload.len() / CHUNK_BLOCK_BYTES as usize,
         };
         let _budget = self.budget.try_acquire_many(carried.max(1) as u32).map_err(|_| LATER)?;
@@ -207,14 +208,23 @@ impl ShardStore {
                 let read = shard.read(id, blocks).await.map_err(|it| fault_of(copyset, it))?;
                 return self.answer_of(copyset, id, read);
             }
-            ShardOp::List => return Ok(vec![encode_fragments(shard.list())]),
-            ShardOp::Put(id, demand) => {
-                let slots = payload.len() as u64 / SLOT_BYTES;
-                if slots * SLOT_BYTES != payload.len() as u64 || !(1..=ROWS as u64).contains(&slots)
-                {
-                    return Err(MALFORMED);
+            ShardOp::Examine(id, blocks) => {
+                let found = Box::pin(shard.examine(id, blocks)).await;
+                let found = found.map_err(|it| fault_of(copyset, it))?.ok_or(MISSING)?;
+                if !found.is_whole() {
+                    self.report_damage(copyset, id);
                 }
-                async move { store.put(&shard, copyset, id, demand, payload).await }.boxed()
+                return Ok(vec![found.encode()]);
+            }
+            ShardOp::List => return Ok(vec![encode_fragments(shard.list())]),
+            ShardOp::ListDamaged => return Ok(vec![encode_fragments(shard.list_damaged())]),
+            ShardOp::Put(id, demand) => {
+                let blocks = MarkedBlocks::sound(payload);
+                async move { store.put(&shard, copyset, id, demand, blocks).await }.boxed()
+            }
+            ShardOp::PutMarked(id, demand) => {
+                let blocks = MarkedBlocks::decode(payload).ok_or(MALFORMED)?;
+                async move { store.put(&shard, copyset, id, demand, blocks).await }.boxed()
             }
             ShardOp::Delete => {
                 let ids = decode_fragments(&payload).ok_or(MALFORMED)?;
@@ -237,11 +247,15 @@ impl ShardStore {
             Blocks::Sound(data) => Ok(data),
             Blocks::Missing => Err(MISSING),
             Blocks::Damaged => {
-                self.disk.damaged.inc();
-                tracing::error!(%copyset, stripe = %id.stripe, "a fragment on the disk is damaged");
+                self.report_damage(copyset, id);
                 Err(Fault::Corrupt)
             }
         }
+    }
+
+    fn report_damage(&self, copyset: CopysetId, id: FragmentId) {
+        self.disk.damaged.inc();
+        tracing::error!(%copyset, stripe = %id.stripe, "a fragment on the disk is damaged");
     }
 
     async fn put(
@@ -250,15 +264,24 @@ impl ShardStore {
         copyset: CopysetId,
         id: FragmentId,
         demand: Demand,
-        data: Bytes,
+        blocks: MarkedBlocks,
     ) -> Result<(), Fault> {
-        let (slabs, slots) = (&self.disk.slabs, data.len() as u64 / SLOT_BYTES);
+        let bytes = blocks.data.len() as u64;
+        let slots = bytes / SLOT_BYTES;
+        let is_valid = bytes.is_multiple_of(SLOT_BYTES)
+            && (1..=ROWS as u64).contains(&slots)
+            && usize::from(id.index) < SHARDS;
+        if !is_valid {
+            return Err(MALFORMED);
+        }
+
+        let slabs = &self.disk.slabs;
         if demand == SpacePriority::Background.into() && slabs.fill_with(slots).is_nearly_full() {
             return Err(Fault::NoSpace);
         }
 
         let _room = slabs.reserve_for(demand, slots).map_err(|it| fault_of(copyset, it))?;
-        shard.put(id, data).await.map_err(|error| fault_of(copyset, error))?;
+        shard.put(id, blocks).await.map_err(|error| fault_of(copyset, error))?;
         tracing::trace!(target: AUDIT, stripe = id.stripe.0, fragment = id.index, "stored");
         Ok(())
     }

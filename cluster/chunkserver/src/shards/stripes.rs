@@ -2,9 +2,11 @@
 //! leader needs to store and repair them.
 //!
 //! Called by the copyset. Must not know: maps, the log, whether a stripe is still named.
+//! Invariants: `repair_never_loses`, `one_bad_block_is_one`.
 
 use super::client::{ShardClient, Traffic};
-use super::codec::{self, Fragments, SomeFragments};
+use super::decoding::{self, Decoded, Loss, SomeMarked};
+use super::marked_blocks::{BlockCollector, Mark, MarkedBlocks, smaller_reads};
 use super::messages::{MISSING, ShardOp, decode_fragments, encode_fragments};
 use crate::blocking::blocking;
 use crate::metrics::Metrics;
@@ -17,7 +19,7 @@ use futures_util::{FutureExt, StreamExt};
 use smallvec::SmallVec;
 use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardId};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
-use spline_types::{CopysetId, Fault, Unavailable};
+use spline_types::{CopysetId, Fault, Level, Unavailable};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -43,23 +45,36 @@ pub enum StripeError {
 /// One flag for each position of a shard.
 pub type Positions = [bool; SHARDS];
 
-/// A stripe whose data matches its hash.
+/// For each position, the fault that a read of its fragment is known to get. It is then not asked.
+pub type KnownFaults = [Option<Fault>; SHARDS];
+
+/// A stripe as its shards have it.
 pub struct Loaded {
-    /// Its data fragments.
-    pub data: [Bytes; DATA_FRAGMENTS],
+    /// What can be decoded.
+    pub decoded: Decoded,
     /// What each shard that was asked has returned, by fragment.
-    answers: [Option<Result<Bytes, Fault>>; SHARDS],
+    pub answers: [Option<Result<MarkedBlocks, Fault>>; SHARDS],
+    /// The shards that were asked and have not answered, but may do so later.
+    pub silent: Positions,
 }
 
-/// What a check of a stripe has found, in fragments.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// What a check of a stripe has found.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checked {
-    /// Missing, damaged, or with wrong bytes.
+    /// Blocks of fragments that are missing, bad or wrong, and that can be decoded.
     pub damaged: u64,
-    /// Those of them that were put again.
+    /// Those of them that were stored again.
     pub repaired: u64,
-    /// On shards that have not answered.
-    pub unchecked: u64,
+    /// The shards that have not answered, but may do so later.
+    pub silent: Positions,
+    /// The shards that still lack their fragment, although some of it can be decoded.
+    pub lacking: Positions,
+    /// What cannot be decoded without the silent shards. `None` if the data matches its hash.
+    pub loss: Option<Box<Loss>>,
+    /// As [`Decoded::has_wrong_block`].
+    pub has_wrong_block: bool,
+    /// A shard that has not taken its repaired fragment, and why.
+    pub refusal: Option<(ShardId, Fault)>,
 }
 
 /// The shards of a copyset at one moment.
@@ -75,6 +90,8 @@ pub struct Stripes<'a> {
     pub shards: [ShardId; SHARDS],
     /// Those that never answer again.
     pub lost: Positions,
+    /// The cluster's level.
+    pub level: Level,
 }
 
 impl Stripes<'_> {
@@ -98,7 +115,7 @@ impl Stripes<'_> {
         let spans = (0..).zip(spans).filter_map(|(fragment, span)| Some((fragment, span?)));
         let spans: SmallVec<_, DATA_FRAGMENTS> = spans.collect();
         let read = |(fragment, span): &(usize, Range<u32>)| {
-            self.read_span(stripe.id, *fragment, span.clone())
+            self.read_span(stripe, runs, *fragment, span.clone())
         };
         let pieces = match &spans[..] {
             [only] => vec![read(only).await?],
@@ -116,10 +133,12 @@ impl Stripes<'_> {
 
     async fn read_span(
         &self,
-        id: StripeId,
+        stripe: &Stripe,
+        runs: &[Range<u32>],
         fragment: usize,
         blocks: Range<u32>,
     ) -> Result<(Bytes, bool), StripeError> {
+        let id = stripe.id;
         let (position, begun) = (id.position_of(fragment), Instant::now());
         let disk = self.shards[position].chunkserver;
         let mut is_damaged = false;
@@ -134,35 +153,47 @@ impl Stripes<'_> {
         }
 
         self.metrics.degraded_reads.inc();
-        Ok((Box::pin(self.read_degraded(id, fragment, blocks)).await?, is_damaged))
+        let (data, has_damage) =
+            Box::pin(self.read_degraded(stripe, runs, fragment, blocks)).await?;
+        Ok((data, is_damaged || has_damage))
     }
 
-    /// Asks all shards, and decodes from the first four. The wanted one may answer first after all.
+    /// Asks all shards, and decodes each block from the first four that have theirs. The wanted
+    /// shard may answer first after all. Only the blocks of the `runs` must be readable. Also
+    /// returns whether a shard has told of bad blocks.
     async fn read_degraded(
         &self,
-        id: StripeId,
+        stripe: &Stripe,
+        runs: &[Range<u32>],
         wanted: usize,
         blocks: Range<u32>,
-    ) -> Result<Bytes, StripeError> {
+    ) -> Result<(Bytes, bool), StripeError> {
+        let mut is_needed = vec![false; blocks.len()];
+        for run in runs {
+            let first = stripe.rows.locate(run.start);
+            if first.fragment == wanted {
+                is_needed[(first.block - blocks.start) as usize..][..run.len()].fill(true);
+            }
+        }
+
         let ask = |fragment| {
-            let read = self.read_fragment(Traffic::Guest, id, fragment, blocks.clone());
+            let read = self.read_marked(Traffic::Guest, stripe.id, fragment, blocks.clone());
             read.map(move |answer| (fragment, answer))
         };
         let mut answers: FuturesUnordered<_> = (0..SHARDS).map(ask).collect();
 
-        let (mut some, mut error) = (SomeFragments::default(), StripeError::Damaged);
+        let mut some = SomeMarked::default();
+        let mut error = StripeError::Damaged;
         let mut awaited = self.lost.iter().filter(|is_lost| !**is_lost).count();
         while let Some((fragment, answer)) = answers.next().await {
-            let is_lost = self.lost[id.position_of(fragment)];
+            let is_lost = self.lost[stripe.id.position_of(fragment)];
             match answer {
-                Ok(data) if fragment == wanted => return Ok(data),
-                Ok(data) => some[fragment] = Some(data),
+                Ok(found) => some[fragment] = Some(found),
                 Err(fault) if is_final(fault) || is_lost => {}
                 Err(_) => error = StripeError::Unreachable,
             }
-            if some.iter().flatten().count() == DATA_FRAGMENTS {
-                let data = codec::decode(&some).ok_or(StripeError::Damaged)?;
-                return Ok(data[wanted].clone());
+            if let Some(data) = decoding::read(&some, wanted, &is_needed) {
+                return Ok((data, some.iter().flatten().any(|found| !found.is_whole())));
             }
 
             awaited -= usize::from(!is_lost);
@@ -171,6 +202,53 @@ impl Stripes<'_> {
             }
         }
         Err(error)
+    }
+
+    /// Whether shards can tell and store which blocks of a fragment are bad.
+    pub fn has_marks(&self) -> bool {
+        self.level >= Level::BLOCK_REPAIR
+    }
+
+    /// Reads blocks of one fragment, also if some of them are bad.
+    async fn read_marked(
+        &self,
+        traffic: Traffic,
+        stripe: StripeId,
+        fragment: usize,
+        blocks: Range<u32>,
+    ) -> Result<MarkedBlocks, Fault> {
+        match self.read_fragment(traffic, stripe, fragment, blocks.clone()).await {
+            Err(Fault::Corrupt) => {}
+            read => return read.map(MarkedBlocks::sound),
+        }
+        if self.has_marks() {
+            return Box::pin(self.examine(traffic, stripe, fragment, blocks)).await;
+        }
+
+        // The shard can only refuse a whole read, so smaller reads must find the bad blocks.
+        let mut collector = BlockCollector::new(&blocks);
+        let mut pending = smaller_reads(&blocks);
+        while let Some(run) = pending.pop() {
+            match self.read_fragment(traffic, stripe, fragment, run.clone()).await {
+                Err(Fault::Corrupt) => pending.extend(smaller_reads(&run)),
+                read => collector.set(run.start, &read?, Mark::Sound),
+            }
+        }
+        Ok(collector.finish())
+    }
+
+    async fn examine(
+        &self,
+        traffic: Traffic,
+        stripe: StripeId,
+        fragment: usize,
+        blocks: Range<u32>,
+    ) -> Result<MarkedBlocks, Fault> {
+        let shard = self.shards[stripe.position_of(fragment)];
+        let op = ShardOp::Examine(FragmentId { stripe, index: fragment as u8 }, blocks.clone());
+        let answer = self.client.call(traffic, self.copyset, shard, op, Bytes::new()).await?;
+        let found = MarkedBlocks::decode(answer).filter(|it| it.marks.len() == blocks.len());
+        found.ok_or(Fault::Internal)
     }
 
     /// Reads blocks of one fragment from its shard.
@@ -190,94 +268,130 @@ impl Stripes<'_> {
         if data.len() == bytes { Ok(data) } else { Err(Fault::Corrupt) }
     }
 
-    /// Reads a stripe from four shards, if possible not from those to `avoid`. If that does not
-    /// match its hash, the others are asked too.
+    /// Reads a stripe from four shards. If that does not match its hash, the others are asked too.
     ///
     /// # Errors
-    /// If no four fragments match the hash.
-    pub async fn load(&self, stripe: &Stripe, avoid: Positions) -> Result<Loaded, StripeError> {
-        self.load_from(stripe, DATA_FRAGMENTS, avoid).await
+    /// `Unreachable` if the process is ending.
+    pub async fn load(&self, stripe: &Stripe, known: KnownFaults) -> Result<Loaded, StripeError> {
+        self.load_from(stripe, DATA_FRAGMENTS, known).await
     }
 
+    /// Asks so many shards `at_first`. If those are all, they also tell of old checksums.
     async fn load_from(
         &self,
         stripe: &Stripe,
         at_first: usize,
-        avoid: Positions,
+        known: KnownFaults,
     ) -> Result<Loaded, StripeError> {
-        let is_lost = |fragment: usize| self.lost[stripe.id.position_of(fragment)];
-        let mut order: [usize; SHARDS] = std::array::from_fn(|fragment| fragment);
-        order.sort_by_key(|fragment| is_lost(*fragment) || avoid[stripe.id.position_of(*fragment)]);
-
-        let mut answers: [Option<Result<Bytes, Fault>>; SHARDS] = Default::default();
-        let (first, rest) = order.split_at(at_first);
-        for fragments in [first, rest].into_iter().filter(|it| !it.is_empty()) {
+        let id = stripe.id;
+        let mut answers: [_; SHARDS] = std::array::from_fn(|at| known[id.position_of(at)].map(Err));
+        let mut order = Vec::from_iter((0..SHARDS).filter(|at| answers[*at].is_none()));
+        order.sort_by_key(|fragment| self.lost[id.position_of(*fragment)]);
+        let read = async |fragment: usize| {
             let blocks = 0..stripe.fragment_blocks();
-            let read = |it: &usize| {
-                self.read_fragment(Traffic::Background, stripe.id, *it, blocks.clone())
-            };
-            for (fragment, answer) in
-                fragments.iter().zip(join_all(fragments.iter().map(read)).await)
-            {
+            if at_first == SHARDS && self.has_marks() {
+                self.examine(Traffic::Background, id, fragment, blocks).await
+            } else {
+                self.read_marked(Traffic::Background, id, fragment, blocks).await
+            }
+        };
+
+        let mut some = SomeMarked::default();
+        let mut verified = None;
+        for fragments in order.chunks(at_first) {
+            let found = join_all(Vec::from_iter(fragments.iter().map(|at| read(*at)))).await;
+            for (fragment, answer) in fragments.iter().zip(found) {
+                some[*fragment] = answer.clone().ok();
                 answers[*fragment] = Some(answer);
             }
 
-            let (some, hash) = (answers.clone().map(|answer| answer?.ok()), stripe.hash);
-            let recovered = blocking(move || Ok(codec::recover(&some, hash))).await;
-            if let Some(data) = recovered.map_err(|_| StripeError::Unreachable)? {
-                return Ok(Loaded { data, answers });
+            let found = some.clone();
+            let hash = stripe.hash;
+            verified = compute(move || decoding::verify(&found, hash)).await?;
+            if verified.is_some() {
+                break;
             }
         }
 
-        let may_answer = |fragment: usize| {
-            matches!(answers[fragment], Some(Err(fault)) if !is_final(fault)) && !is_lost(fragment)
+        let stripe = *stripe;
+        let decoded = match verified {
+            Some(data) => Decoded::Verified(data),
+            None => compute(move || decoding::decode_each(&some, &stripe)).await?,
         };
-        Err(if (0..SHARDS).any(may_answer) {
-            StripeError::Unreachable
-        } else {
-            StripeError::Damaged
-        })
+        let silent = std::array::from_fn(|position| {
+            let answer = &answers[id.fragment_at(position)];
+            matches!(answer, Some(Err(fault)) if !is_final(*fault)) && !self.lost[position]
+        });
+        Ok(Loaded { decoded, answers, silent })
     }
 
-    /// Reads all six fragments, compares them with hash and parity, and puts the wrong ones again.
+    /// Reads all six fragments, and compares them with hash and parity. Stores a fragment again if
+    /// that repairs any of its blocks, or if the hash vouches for blocks with old checksums.
     ///
     /// # Errors
     /// As [`Stripes::load`].
-    pub async fn check(&self, stripe: &Stripe) -> Result<Checked, StripeError> {
-        let Loaded { data, answers } = self.load_from(stripe, SHARDS, Positions::default()).await?;
-        let right = with_parity(data).await.ok_or(StripeError::Unreachable)?;
+    pub async fn check(&self, stripe: &Stripe, known: KnownFaults) -> Result<Checked, StripeError> {
+        let Loaded { decoded, answers, silent } = self.load_from(stripe, SHARDS, known).await?;
+        let is_verified = matches!(decoded, Decoded::Verified(_));
+        let mut checked = Checked {
+            damaged: 0,
+            repaired: 0,
+            silent,
+            lacking: Positions::default(),
+            loss: (!is_verified).then(|| Box::new(decoded.loss(stripe.rows))),
+            has_wrong_block: decoded.has_wrong_block(),
+            refusal: None,
+        };
 
-        let mut checked = Checked::default();
-        for (fragment, (answer, right)) in answers.into_iter().flatten().zip(right).enumerate() {
-            match answer {
-                Ok(found) if found == right => {}
-                Err(fault) if !is_final(fault) => checked.unchecked += 1,
-                _ => {
-                    checked.damaged += 1;
-                    let position = stripe.id.position_of(fragment);
-                    checked.repaired +=
-                        u64::from(self.repair(stripe.id, position, right).await.is_ok());
+        for (fragment, right) in fragments_of(decoded).await?.iter().enumerate() {
+            let position = stripe.id.position_of(fragment);
+            let found = match &answers[fragment] {
+                _ if self.lost[position] => continue,
+                Some(Ok(found)) => Some(found),
+                Some(Err(fault)) if is_final(*fault) => None,
+                _ => continue,
+            };
+            // The slots of a fragment that is replaced become free.
+            let demand = if found.is_some() { Demand::Recoding } else { Demand::Fragment };
+
+            let blocks = repairable_blocks(found, right);
+            if blocks == 0 {
+                let is_old = found.is_some_and(|it| it.marks.contains(&Mark::OldChecksum));
+                if is_old
+                    && is_verified
+                    && self.put(stripe.id, position, demand, right).await.is_ok()
+                {
+                    self.metrics.renewed_fragments.inc();
                 }
+                continue;
+            }
+
+            checked.damaged += blocks;
+            checked.lacking[position] = found.is_none();
+            if !self.can_put(right) {
+                continue;
+            }
+            let shard = self.shards[position];
+            match self.put(stripe.id, position, demand, right).await {
+                Ok(()) => {
+                    checked.repaired += blocks;
+                    checked.lacking[position] = false;
+                    self.metrics.repaired_fragments.inc();
+                    let copyset = self.copyset;
+                    let stripe = stripe.id;
+                    tracing::warn!(%copyset, %stripe, %shard, blocks, "a fragment was repaired");
+                }
+                // The whole shard is gone, and the metadata server has it rebuilt.
+                Err(MISSING) => checked.lacking[position] = false,
+                Err(fault) => checked.refusal = Some((shard, fault)),
             }
         }
         Ok(checked)
     }
 
-    /// Puts the fragment again that the shard at a position should have.
-    ///
-    /// # Errors
-    /// As [`ShardClient::call`].
-    pub async fn repair(
-        &self,
-        stripe: StripeId,
-        position: usize,
-        data: Bytes,
-    ) -> Result<(), Fault> {
-        self.put(stripe, position, Demand::Fragment, data).await?;
-        self.metrics.repaired_fragments.inc();
-        let shard = self.shards[position];
-        tracing::warn!(copyset = %self.copyset, %stripe, %shard, "a fragment was repaired");
-        Ok(())
+    /// Whether a shard can store a fragment, and that has anything to store.
+    pub fn can_put(&self, blocks: &MarkedBlocks) -> bool {
+        blocks.is_whole() || (self.has_marks() && blocks.has_sound())
     }
 
     /// Stores the fragment of the shard at a position.
@@ -289,11 +403,17 @@ impl Stripes<'_> {
         stripe: StripeId,
         position: usize,
         demand: Demand,
-        data: Bytes,
+        blocks: &MarkedBlocks,
     ) -> Result<(), Fault> {
         let id = FragmentId { stripe, index: stripe.fragment_at(position) as u8 };
+        let (op, payload) = if blocks.is_whole() {
+            (ShardOp::Put(id, demand), blocks.data.clone())
+        } else {
+            assert!(self.has_marks(), "bad blocks are put at level {}", self.level);
+            (ShardOp::PutMarked(id, demand), blocks.encode())
+        };
         for _ in 1..PUT_TRIES {
-            match self.call(position, ShardOp::Put(id, demand), data.clone()).await {
+            match self.call(position, op.clone(), payload.clone()).await {
                 Err(LATER) => tokio::time::sleep(PUT_PAUSE).await,
                 answer => return answer.map(drop),
             }
@@ -306,10 +426,29 @@ impl Stripes<'_> {
     /// # Errors
     /// As [`ShardClient::call`].
     pub async fn list(&self, position: usize) -> Result<BTreeSet<FragmentId>, Fault> {
+        self.ask_for_list(position, ShardOp::List).await
+    }
+
+    /// Those of them in which the shard knows of a bad block, as far as it can tell.
+    ///
+    /// # Errors
+    /// As [`ShardClient::call`].
+    pub async fn list_damaged(&self, position: usize) -> Result<BTreeSet<FragmentId>, Fault> {
+        if !self.has_marks() {
+            return Ok(BTreeSet::new());
+        }
+        self.ask_for_list(position, ShardOp::ListDamaged).await
+    }
+
+    async fn ask_for_list(
+        &self,
+        position: usize,
+        op: ShardOp,
+    ) -> Result<BTreeSet<FragmentId>, Fault> {
         // It comes from memory, and a dead host must not hold up each turn of a rebuild for long.
-        let (shard, none) = (self.shards[position], Bytes::new());
+        let shard = self.shards[position];
         let answer =
-            self.client.call(Traffic::Listing, self.copyset, shard, ShardOp::List, none).await?;
+            self.client.call(Traffic::Listing, self.copyset, shard, op, Bytes::new()).await?;
         Ok(decode_fragments(&answer).ok_or(Fault::Internal)?.into_iter().collect())
     }
 
@@ -328,12 +467,33 @@ impl Stripes<'_> {
     }
 }
 
-/// Adds the parity, on a thread that may block.
-pub async fn with_parity(data: [Bytes; DATA_FRAGMENTS]) -> Option<Fragments> {
-    blocking(move || Ok(codec::encode(data))).await.ok().flatten()
+/// Returns all fragments of a stripe, with their parity.
+///
+/// # Errors
+/// As [`Stripes::load`].
+pub async fn fragments_of(decoded: Decoded) -> Result<[MarkedBlocks; SHARDS], StripeError> {
+    compute(move || decoded.into_fragments()).await?.ok_or(StripeError::Damaged)
+}
+
+/// Runs long arithmetic on a thread that may block.
+async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StripeError> {
+    blocking(move || Ok(work())).await.map_err(|_| StripeError::Unreachable)
+}
+
+/// Counts the sound blocks of the `right` fragment that a shard lacks, or has with other bytes.
+fn repairable_blocks(found: Option<&MarkedBlocks>, right: &MarkedBlocks) -> u64 {
+    let has = |at: usize| {
+        found.is_some_and(|it| it.is_sound(at) && it.slice(at..at + 1) == right.slice(at..at + 1))
+    };
+    (0..right.marks.len()).filter(|at| right.is_sound(*at) && !has(*at)).count() as u64
 }
 
 /// Whether a shard has answered that it has no sound fragment.
 pub fn is_final(fault: Fault) -> bool {
     matches!(fault, MISSING | Fault::Corrupt)
 }
+
+#[cfg(test)]
+mod tests;

@@ -55,7 +55,18 @@ pub struct FragmentId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rows(pub u64);
 
+impl FromIterator<usize> for Rows {
+    fn from_iter<I: IntoIterator<Item = usize>>(rows: I) -> Self {
+        Self(rows.into_iter().fold(0, |all, row| all | 1 << row))
+    }
+}
+
 impl Rows {
+    /// The rows, in order.
+    pub fn iter(self) -> impl Iterator<Item = usize> {
+        (0..ROWS).filter(move |row| self.has(*row))
+    }
+
     /// Whether it has a row.
     pub fn has(self, row: usize) -> bool {
         (self.0 >> row) & 1 == 1
@@ -104,6 +115,9 @@ pub struct Stripe {
 }
 
 impl Stripe {
+    /// The hash of a stripe that was made with lost blocks. No data matches it.
+    pub const NO_HASH: StripeHash = [0; _];
+
     /// The blocks of each fragment.
     pub fn fragment_blocks(&self) -> u32 {
         self.rows.count() * PART_BLOCKS
@@ -141,6 +155,36 @@ impl BlockSet {
         (self.0[(block / PART_BLOCKS) as usize] >> (block % PART_BLOCKS)) & 1 == 1
     }
 
+    /// All blocks of some rows.
+    pub fn of_rows(rows: Rows) -> Self {
+        Self(std::array::from_fn(|part| if rows.has(part / DATA_FRAGMENTS) { u16::MAX } else { 0 }))
+    }
+
+    /// Whether it has no block.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::EMPTY
+    }
+
+    /// Its blocks, in order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> {
+        (0..CHUNK_BLOCKS).filter(|block| self.has(*block))
+    }
+
+    /// Adds one block.
+    pub fn insert(&mut self, block: u32) {
+        self.0[(block / PART_BLOCKS) as usize] |= 1 << (block % PART_BLOCKS);
+    }
+
+    /// The blocks that another set has too.
+    pub fn intersection(&self, other: &Self) -> Self {
+        Self(std::array::from_fn(|part| self.0[part] & other.0[part]))
+    }
+
+    /// The blocks that another set lacks.
+    pub fn difference(&self, other: &Self) -> Self {
+        Self(std::array::from_fn(|part| self.0[part] & !other.0[part]))
+    }
+
     /// Adds the blocks of another set.
     pub fn add(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own |= other);
@@ -159,7 +203,7 @@ impl BlockSet {
     /// The rows in which it has any block.
     pub fn rows(&self) -> Rows {
         let is_used = |row: usize| self.0[parts_of_row(row)].iter().any(|blocks| *blocks != 0);
-        Rows((0..ROWS).fold(0, |rows, row| rows | u64::from(is_used(row)) << row))
+        (0..ROWS).filter(|row| is_used(*row)).collect()
     }
 
     /// Its blocks in a range, as runs that each lie in one part.

@@ -1,21 +1,30 @@
-//! Erasure coding from the first command to the way back, with two disks lost in between.
+//! Erasure coding from the first command to the way back, with lost disks and bad sectors.
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use spline_fault::backup_fixture::{MIB, Model, id_of};
-use spline_fault::operator::{insist, list, pull_disk, wait_for_warning, wait_until_healthy};
+use spline_fault::operator::{
+    insist, list, pull_disk, retire, wait_for_warning, wait_until_healthy,
+};
 use spline_fault::shell::Shell;
 use spline_fault::workload::Workload;
-use spline_fault::{retry, volume_io};
+use spline_fault::{disk, retry, volume_io};
+use spline_harness::nbd::Kind;
 use spline_harness::tool::Tool;
 use spline_harness::{Cluster, Shape};
 
 const SIZE: usize = 16 * MIB;
+const BLOCK: usize = 4096;
+/// The data of a chunk goes to the fragments in parts of this size.
+const PART: usize = 16 * BLOCK;
 const CODE: &str = "pool set default --code 4+2 --code-after 1s";
 
 /// Six chunkservers, and one copyset.
 fn start() -> anyhow::Result<Shell> {
-    let mds_config = "initial_chunkservers = 6\n";
+    start_with("initial_chunkservers = 6\n")
+}
+
+fn start_with(mds_config: &'static str) -> anyhow::Result<Shell> {
     let shape = Shape { copysets: Some(1), chunkservers: Some(6), mds_config, ..Shape::default() };
     Ok(Shell(Cluster::start_as(&shape)?.upgraded()?))
 }
@@ -182,4 +191,112 @@ fn after_three_lost_shards_a_salvage_lists_only_coded_volumes() -> anyhow::Resul
     sh.json("volume accept-loss vm")?;
     ensure!(volume_io::content(&sh.0, "vm").is_err(), "lost data was read");
     Model(vec![0; SIZE]).changed(&sh.0, "vm", &[(0, 4 * MIB)])?.ensure_in(&sh.0, "vm")
+}
+
+/// Makes the volume "vm", and waits until only its stripe has its data.
+fn coded_volume(sh: &Shell) -> anyhow::Result<Model> {
+    let model = Model::create(&sh.0, "vm", SIZE, &[(0, SIZE)])?;
+    sh.json(CODE)?;
+    wait_until_coded(sh, "vm", SIZE)?;
+    sh.until("cluster status", |status| used_bytes(status) == SIZE / 2 * 3).map(|()| model)
+}
+
+/// Damages the block at an offset of the volume on all disks. Freed slots may still have it too.
+fn rot(cluster: &Cluster, model: &Model, offset: usize) -> anyhow::Result<()> {
+    let block = [model.0[offset..offset + BLOCK].to_vec()];
+    (0..cluster.chunkservers.len()).try_for_each(|at| disk::rot(cluster, at, &block).map(drop))
+}
+
+/// A disk without a replica that has one of the data fragments, and the number of that fragment.
+fn data_holder(cluster: &Cluster, model: &Model) -> anyhow::Result<(usize, usize)> {
+    for at in members_and_others(cluster)?.1 {
+        for fragment in 0..4 {
+            if disk::find(cluster, at, &model.0[fragment * PART..][..BLOCK])?.is_some() {
+                return Ok((at, fragment));
+            }
+        }
+    }
+    anyhow::bail!("three disks have only parity")
+}
+
+#[test]
+fn lost_blocks_cost_only_themselves_and_end_when_they_are_overwritten() -> anyhow::Result<()> {
+    let mut sh = start()?;
+    let mut model = coded_volume(&sh)?;
+    let (worn, fragment) = data_holder(&sh.0, &model)?;
+    let lost = [0, 1, 2].map(|next| (fragment + next) % 4 * PART);
+    lost.iter().try_for_each(|offset| rot(&sh.0, &model, *offset))?;
+
+    let id = sh.0.chunkserver_id(worn)?;
+    sh.0.add_chunkserver_in(7, "")?;
+    retire(&mut sh.0, worn, id)?;
+    wait_for_warning(&sh.0, "stripes_damaged")?;
+
+    let export = sh.0.export("vm", false)?;
+    let mut client = export.connect()?;
+    for offset in lost {
+        ensure!(client.read(offset as u64, BLOCK as u32).is_err(), "lost data was read");
+        model.write(&mut client, offset, BLOCK)?;
+    }
+    client.close()?;
+    volume_io::close(&sh.0, export)?;
+    model.ensure_in(&sh.0, "vm")?;
+
+    let is_damage = |warning: &Value| warning["kind"] == "stripes_damaged";
+    sh.until("cluster status", |status| !list(&status["warnings"]).iter().any(is_damage))?;
+    retry("a new stripe", || {
+        ensure!(sh.0.metric_of_all("spline_chunkserver_stripes_made_total") >= 2.0);
+        Ok(())
+    })?;
+    retry("a clean scrub", || sh.json("cluster scrub")).map(drop)
+}
+
+#[test]
+fn a_silent_shard_is_not_replaced_while_a_block_needs_it() -> anyhow::Result<()> {
+    let mut sh = start_with("initial_chunkservers = 6\nrebuild_after = '2s'\n")?;
+    let model = coded_volume(&sh)?;
+    let (silent, fragment) = data_holder(&sh.0, &model)?;
+    [1, 2].iter().try_for_each(|next| rot(&sh.0, &model, (fragment + next) % 4 * PART))?;
+
+    sh.0.chunkservers[silent].kill9()?;
+    sh.0.add_chunkserver_in(7, "")?;
+    sh.until("cluster status", |it| it["warnings"].to_string().contains("is not replaced"))?;
+    sh.0.chunkservers[silent].start()?;
+    wait_until_healthy(&sh.0)?;
+    model.ensure_in(&sh.0, "vm")
+}
+
+#[test]
+fn coded_space_comes_back_after_scattered_discards() -> anyhow::Result<()> {
+    let sh = start()?;
+    let mut model = coded_volume(&sh)?;
+    let export = sh.0.export("vm", false)?;
+    let mut client = export.connect()?;
+    for row in (0..SIZE / 2).step_by(4 * PART) {
+        client.succeed(Kind::Trim, row as u64, 3 * PART as u32, &[])?;
+        model.0[row..row + 3 * PART].fill(0);
+    }
+    client.close()?;
+    volume_io::close(&sh.0, export)?;
+
+    // One half stays coded, and a quarter of the other half has three replicas. Rows that were
+    // discarded after the others went back stay coded if they would free less than 3 MiB.
+    let least = SIZE / 4 * 3 + SIZE / 8 * 3;
+    sh.until("cluster status", |status| used_bytes(status) < least + 3 * MIB)?;
+    model.ensure_in(&sh.0, "vm")
+}
+
+#[test]
+fn the_stripes_of_a_deleted_volume_do_not_wait_for_a_dead_leader() -> anyhow::Result<()> {
+    let mut sh = start()?;
+    coded_volume(&sh)?;
+    let leader = sh.0.status_json()?["copysets"][0]["leader"].clone();
+    let is_leader = |at: &usize| sh.0.chunkserver_id(*at).is_ok_and(|id| leader == id);
+    let at = (0..sh.0.chunkservers.len()).find(is_leader).context("no leader")?;
+    sh.0.chunkservers[at].kill9()?;
+
+    sh.script("spline volume rm vm --purge -y")?;
+    sh.until("cluster status", |status| {
+        list(&status["chunkservers"]).iter().all(|it| it["id"] == leader || it["used_bytes"] == 0)
+    })
 }

@@ -5,6 +5,7 @@
 
 use super::Copyset;
 use super::reads::{CodedData, StripeReader};
+use crate::shards::client::Traffic;
 use crate::shards::stripes::{StripeError, Stripes};
 use crate::state_machine::command::Command;
 use crate::store::MapId;
@@ -34,7 +35,7 @@ impl Copyset {
         let lost = orders.of(copyset).map_or(&[][..], |order| &order.lost);
         let lost = shards.map(|shard| lost.contains(&shard));
         let (client, metrics) = (&self.server.shards, &*self.shared.metrics);
-        Some(Stripes { client, metrics, copyset, shards, lost })
+        Some(Stripes { client, metrics, copyset, shards, lost, level: self.shared.level() })
     }
 
     async fn read_runs(
@@ -65,7 +66,7 @@ impl Copyset {
         };
         let Some(coded) = &map.history.coded else { return Ok(()) };
         for edge in coded_edges(&map, command.range) {
-            Box::pin(self.fill(command.chunk, coded, edge)).await?;
+            Box::pin(self.fill(Traffic::Guest, command.chunk, coded, edge)).await?;
         }
         Ok(())
     }
@@ -73,6 +74,7 @@ impl Copyset {
     /// Brings blocks of one row back into slots. The caller has reserved these.
     pub(super) async fn fill(
         &self,
+        traffic: Traffic,
         chunk: ChunkId,
         coded: &Coded,
         blocks: Range<u32>,
@@ -84,6 +86,8 @@ impl Copyset {
             Ok(data) => Bytes::from(data.concat()),
             // The stripe may have been replaced.
             Err(_) if !self.is_coded_so(chunk.into(), coded) => return Err(LATER),
+            // Only a guest is worth a change of leaders.
+            Err(StripeError::Unreachable) if traffic != Traffic::Guest => return Err(LATER),
             Err(error) => return Err(self.fault_of_stripe(error).await),
         };
 

@@ -2,38 +2,48 @@
 //! [`sweep`], making [`new_stripes`], and [`filling`] blocks back.
 //!
 //! Started by the registry, and idle until the metadata server has an order for the copyset.
-//! [`coldness`] tells which data is cold, and [`plan`] what a stripe gains. Must not know: who
-//! reads, how shards are placed.
+//! [`coldness`] tells which data is cold, and [`plan`] what a stripe gains. From a [`listing`] of
+//! the shards, the sweep learns the [`losses`] and the [`garbage`], whose [`owners`] every replica
+//! keeps. Must not know: who reads, how shards are placed.
 //!
 //! All that it logs is bound to one leadership, and it is the only one that makes stripes. So while
 //! it works, stripes only ever lose their names.
 
 mod coldness;
 mod filling;
+mod garbage;
+mod listing;
+mod losses;
 mod new_stripes;
+mod owners;
 mod plan;
 mod shard_moves;
 mod sweep;
 
-use super::{Copyset, fault_of};
+use super::{Copyset, chunkserver_of, fault_of};
 use crate::shards::messages::MISSING;
 use crate::shards::stripes::{StripeError, Stripes};
 use crate::state_machine::command::{Command, decode_answer};
-use crate::store::Chunk;
-use crate::store::chunk_store::StoredBytes;
+use crate::store::chunk_store::{Steps, StoredBytes};
 use crate::store::stripe::{Stripe, StripeId};
+use crate::store::{Chunk, MapId};
 use bytes::Bytes;
 use coldness::Coldness;
 use filling::Filling;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use new_stripes::NewStripes;
+use owners::Owners;
 use shard_moves::ShardMoves;
-use spline_raft::{Leadership, Role};
-use spline_types::coding::{CodingOrder, CodingOrders, CodingReport, ShardId, ShardTable};
+use spline_raft::{Leadership, NodeId, Role};
+use spline_types::coding::{
+    CodingOrder, CodingOrders, CodingReport, DATA_FRAGMENTS, SHARDS, ShardId, ShardTable,
+};
+use spline_types::damage::Damage;
 use spline_types::lock::Mutex;
-use spline_types::{Fault, Unavailable, VolumeId};
+use spline_types::{ChunkId, ChunkserverId, Fault, Level, Unavailable, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -55,7 +65,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// Overwrites in a full pool are refused if coding has made no room for so long.
 const OVERWRITE_WAIT: Duration = Duration::from_mins(1);
 /// Most stripes that are remembered for a repair. A scrub finds the others.
-const SUSPECTS_MAX: usize = 64;
+const SUSPECTS_MAX: usize = 1024;
 
 const NOT_LEADER: Fault = Fault::Unavailable(Unavailable::NotLeader);
 
@@ -75,6 +85,52 @@ enum Failure {
     Disk(Fault),
     #[error("the replicas: {0}")]
     Replicas(Fault),
+    #[error("{0}")]
+    Needed(NeededShard),
+}
+
+impl Failure {
+    /// Whether a shard that is down would explain it.
+    fn is_silence(self) -> bool {
+        matches!(
+            self,
+            Self::Stripe(StripeError::Unreachable)
+                | Self::Shard(_, Fault::Unavailable(_))
+                | Self::Replicas(Fault::Unavailable(_))
+        )
+    }
+}
+
+/// A shard that cannot be replaced, because a stripe would lose blocks with it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct NeededShard {
+    chunkserver: ChunkserverId,
+    /// It does not answer. Otherwise the cluster's level is too old to move its fragment.
+    is_silent: bool,
+    /// Where the first block lies that cannot be decoded.
+    volume: VolumeId,
+    offset: u64,
+}
+
+impl fmt::Display for NeededShard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { chunkserver, is_silent, volume, offset } = *self;
+        write!(f, "the shard on chunkserver {chunkserver} is not replaced, because ")?;
+        if is_silent {
+            write!(f, "damaged blocks of a stripe can be decoded only with it; start it, or")?;
+        } else {
+            let level = Level::BLOCK_REPAIR;
+            write!(f, "a stripe with lost blocks moves only from level {level} on; upgrade, or")?;
+        }
+        write!(f, " overwrite the blocks whose reads fail: volume={volume} offset={offset}")
+    }
+}
+
+/// A stripe that maps name, and their chunk.
+#[derive(Clone, Copy)]
+struct NamedStripe {
+    chunk: ChunkId,
+    stripe: Stripe,
 }
 
 fn answer_of_shard(fault: Fault) -> String {
@@ -85,6 +141,7 @@ fn answer_of_shard(fault: Fault) -> String {
 #[derive(Default)]
 pub(super) struct CodingProgress {
     state: Mutex<ProgressState>,
+    owners: Mutex<Owners>,
     wake: Notify,
 }
 
@@ -99,8 +156,18 @@ struct ProgressState {
     /// The shards that have answered a sweep of this term.
     listed: Vec<ShardId>,
     incomplete: Vec<ShardId>,
-    damaged_stripes: u64,
+    /// The stripes that have lost blocks which a map names, and where those are.
+    damaged: BTreeSet<StripeId>,
+    damage: Damage,
+    held_back: HeldBack,
     trouble: String,
+}
+
+/// The garbage that waits for members.
+#[derive(Default)]
+struct HeldBack {
+    bytes: u64,
+    members: Vec<ChunkserverId>,
 }
 
 /// When the first and the last of a series of overwrites had to wait.
@@ -154,6 +221,11 @@ impl Copyset {
         }
     }
 
+    /// Whether this replica reports that a stripe has lost blocks.
+    pub(crate) fn reports_loss(&self, stripe: StripeId) -> bool {
+        self.coding.state.lock().damaged.contains(&stripe)
+    }
+
     /// Whether a volume is coded, or may be: the order is not known just after a start.
     pub(super) fn codes(&self, volume: VolumeId) -> bool {
         let orders = self.server.coding.borrow();
@@ -165,6 +237,8 @@ impl Copyset {
     pub(crate) fn coding_report(&self, stored: &StoredBytes) -> Option<CodingReport> {
         let logged = Some(self.fence().coding.clone()).filter(|it| !it.is_unused())?;
         let is_settled = self.synced_by_all() >= logged.table_index();
+        let coded_bytes: u64 = stored.coded.iter().map(|(_, bytes)| bytes).sum();
+        let unnamed_bytes = stored.shard.saturating_sub(coded_bytes / DATA_FRAGMENTS as u64);
         let state = self.coding.state.lock();
         Some(CodingReport {
             table: logged.table(),
@@ -173,23 +247,99 @@ impl Copyset {
             replica_bytes: stored.replica,
             shard_bytes: stored.shard,
             incomplete: state.incomplete.clone(),
-            damaged_stripes: state.damaged_stripes,
+            damaged_stripes: state.damaged.len() as u64,
             trouble: state.trouble.clone(),
             unlisted: logged.table().iter().filter(|it| !state.listed.contains(it)).collect(),
-            ..CodingReport::default()
+            damage: state.damage.clone(),
+            waste_bytes: unnamed_bytes * SHARDS as u64,
+            held_back_bytes: state.held_back.bytes,
+            held_back_by: state.held_back.members.clone(),
         })
     }
 
-    /// The index up to which all members have this leader's log; 0 if that is not known. Learners
-    /// count, because a salvage may go on from one (`named_is_kept`).
-    fn synced_by_all(&self) -> u64 {
-        let (others, status) = (self.group.progress(), self.group.status());
-        let synced_by = |member: &_| match others.iter().find(|other| other.node == *member) {
+    /// The members from which a salvage may go on: voters and learners, unless they are given up.
+    fn members_that_count(&self) -> Vec<NodeId> {
+        let status = self.group.status();
+        let orders = self.server.coding.borrow();
+        let given_up = orders.of(self.shared.copyset).map_or(&[][..], |order| &order.given_up);
+        let counts = |member: &NodeId| !given_up.contains(&chunkserver_of(*member));
+        status.voters.into_iter().chain(status.learners).filter(counts).collect()
+    }
+
+    /// Returns a function that tells up to which index a member has this leader's log.
+    fn synced_by(&self) -> impl Fn(NodeId) -> Option<u64> {
+        let others = self.group.progress();
+        let own = self.group.status().durable.map(|it| it.index);
+        move |member| match others.iter().find(|other| other.node == member) {
             Some(other) => other.matched,
-            None => status.durable.filter(|_| *member == self.group.node()).map(|it| it.index),
+            None if member == self.group.node() => own,
+            None => None,
+        }
+    }
+
+    /// The index up to which all members that count have this leader's log; 0 if that is not known
+    /// (`named_is_kept`).
+    fn synced_by_all(&self) -> u64 {
+        let synced_by = self.synced_by();
+        let least = self.members_that_count().into_iter().map(synced_by).min();
+        let status = self.group.status();
+        if status.role == Role::Leader && status.is_settled {
+            least.flatten().unwrap_or(0)
+        } else {
+            0
+        }
+    }
+
+    /// The members that count and lack the entry `index`.
+    fn members_without(&self, index: u64) -> Vec<ChunkserverId> {
+        let synced_by = self.synced_by();
+        let lags = |member: &NodeId| synced_by(*member) < Some(index);
+        self.members_that_count().into_iter().filter(lags).map(chunkserver_of).collect()
+    }
+
+    /// All chunks that have a map.
+    async fn chunks(&self) -> Vec<ChunkId> {
+        let maps = self.shared.store.list(|_, _| true).await;
+        let mut chunks = Vec::from_iter(maps.iter().map(|it| it.chunk));
+        chunks.dedup();
+        chunks
+    }
+
+    /// The stripes that maps name.
+    async fn named_stripes(&self) -> BTreeMap<StripeId, NamedStripe> {
+        let mut found = BTreeMap::new();
+        let add = |id: MapId, chunk: &Chunk| {
+            if let Some(coded) = &chunk.map().history.coded {
+                found
+                    .insert(coded.stripe.id, NamedStripe { chunk: id.chunk, stripe: coded.stripe });
+            }
         };
-        let least = status.voters.iter().chain(&status.learners).map(synced_by).min();
-        least.flatten().filter(|_| status.role == Role::Leader && status.is_settled).unwrap_or(0)
+        self.shared.store.for_each_map(add).await;
+        found
+    }
+
+    /// Returns the chunks that may have changed since the last call, and notes their stripes.
+    async fn take_changed_chunks(&self) -> Vec<ChunkId> {
+        let store = &self.shared.store;
+        let is_overgrown = self.coding.owners.lock().is_overgrown();
+        let Some(changed) = store.take_changed_chunks().filter(|_| !is_overgrown) else {
+            let mut owners = Owners::default();
+            self.named_stripes()
+                .await
+                .values()
+                .for_each(|it| owners.add(it.chunk.volume, &it.stripe));
+            self.coding.owners.lock().renew(owners);
+            return self.chunks().await;
+        };
+
+        let mut steps = Steps::default();
+        for chunk in &changed {
+            if let Some(coded) = store.coded_of(*chunk) {
+                self.coding.owners.lock().add(chunk.volume, &coded.stripe);
+            }
+            steps.visited_slots().await;
+        }
+        changed.into_iter().collect()
     }
 }
 
@@ -220,14 +370,10 @@ impl<'a> Leader<'a> {
 
     /// Cancels the pending stripe, also that of an earlier leader. Returns all stripes that maps
     /// name afterwards.
-    async fn named_stripes(&self) -> Result<BTreeMap<StripeId, Stripe>, Failure> {
+    async fn named_stripes(&self) -> Result<BTreeMap<StripeId, NamedStripe>, Failure> {
         self.log(Command::Begin(None), Bytes::new()).await?;
-        let (shared, mut found) = (&self.copyset.shared, BTreeMap::new());
-        let note = |_, chunk: &Chunk| {
-            found.extend(chunk.map().history.coded.iter().map(|it| (it.stripe.id, it.stripe)));
-        };
-        shared.drop_all_dead().await;
-        shared.store.for_each_map(note).await;
+        self.copyset.shared.drop_all_dead().await;
+        let found = self.copyset.named_stripes().await;
 
         // After a change of leaders, a replica transfer may have replaced the maps.
         self.ensure_leading().map(|()| found)
@@ -311,12 +457,23 @@ impl Work {
     async fn turn(&mut self, leader: Leader<'_>, cold: Option<u64>) -> bool {
         let Self { moves, sweeper, new_stripes, filling, retries, .. } = self;
         let [moving, sweeping, coding, filling_back] = retries;
+        new_stripes.add_candidates(leader.copyset.take_changed_chunks().await);
         let mut has_more = moving.run(moves.advance(leader).boxed()).await;
         has_more |= sweeping.run(sweeper.advance(leader).boxed()).await;
-        has_more |= coding.run(new_stripes.advance(leader, cold, sweeper).boxed()).await;
-        has_more |= filling_back.run(filling.advance(leader).boxed()).await;
+        // These two go on while a repair keeps failing.
+        sweeper.collect(leader).await;
+        sweeper.losses.count(leader).await;
 
-        let trouble = retries.iter().find_map(Retry::trouble);
+        // A new shard would never catch up, but a change that cannot end must not stop coding.
+        let is_moving = moves.needed().is_none()
+            && leader.order.change.is_some_and(|it| it.version > leader.table().version);
+        has_more |= coding.run(new_stripes.advance(leader, cold, is_moving, sweeper).boxed()).await;
+        has_more |= filling_back.run(filling.advance(leader, &sweeper.losses).boxed()).await;
+
+        // The status tells of a shard that is down by itself.
+        let is_explained = |why: &Failure| why.is_silence() && leader.order.is_paused;
+        let failing = retries.iter().filter_map(Retry::trouble).find(|why| !is_explained(why));
+        let trouble = moves.needed().map(Failure::Needed).or(failing);
         let mut state = leader.copyset.coding.state.lock();
         if let Some(why) = trouble.filter(|_| state.trouble.is_empty()) {
             tracing::warn!(copyset = %leader.order.copyset, %why, "work on stripes keeps failing");
@@ -359,6 +516,10 @@ async fn take_turns(copyset: &Copyset) {
             if work.turn(leader, order.after.and_then(|after| coldness.index(after, now))).await {
                 continue;
             }
+        } else if status.role == Role::Leader {
+            work.new_stripes.add_candidates(copyset.take_changed_chunks().await);
+        } else {
+            copyset.take_changed_chunks().await;
         }
 
         // The log still names the slots of the last large writes, although their data is coded.

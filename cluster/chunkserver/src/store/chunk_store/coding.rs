@@ -12,11 +12,11 @@ use crate::store::checksum::SumKind;
 use crate::store::chunk::WriteMode;
 use crate::store::chunk_map::{Map, Parts};
 use crate::store::map_history::MapId;
-use crate::store::stripe::{BlockSet, Stripe, StripeId};
+use crate::store::stripe::{BlockSet, Coded, Stripe, StripeId};
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::{ChunkId, ChunkRange, CloneBitmap, Era};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A stripe whose fragments are stored, and what it has of a chunk.
@@ -133,6 +133,21 @@ impl ChunkStore {
     /// Whether any map of a chunk has coded blocks.
     pub fn has_stripe(&self, id: ChunkId) -> bool {
         self.maps_of(id).iter().any(|chunk| chunk.map().history.coded.is_some())
+    }
+
+    /// The stripe of a chunk, with the blocks that any of its maps has there.
+    pub fn coded_of(&self, id: ChunkId) -> Option<Coded> {
+        let maps = self.family(id);
+        let mut each = maps.iter().filter_map(|(_, map)| map.history.coded.as_deref());
+        let mut all = each.next()?.clone();
+        each.for_each(|coded| all.blocks.add(&coded.blocks));
+        Some(all)
+    }
+
+    /// The chunks that have got other slots, coded blocks or maps since the last call; `None` if
+    /// any may have. Only one task may call this.
+    pub fn take_changed_chunks(&self) -> Option<BTreeSet<ChunkId>> {
+        self.changes.maps.take_unplanned()
     }
 
     /// All maps of a chunk at one moment, the oldest first.

@@ -1,15 +1,19 @@
-//! Brings the coded blocks of living maps back into slots, once coding is off for their pool or
-//! their volume. Kept maps keep their stripes.
+//! Brings coded blocks of living maps back into slots: all of them once coding is off for their
+//! pool or their volume, and those that a lost codeword has left without redundancy. Kept maps keep
+//! their stripes.
 //!
 //! It takes space as any work in the background does (`background_never_fills`).
 
+use super::losses::Losses;
 use super::{Failure, Leader, SLICE};
+use crate::shards::client::Traffic;
 use crate::store::MapId;
 use crate::store::chunk_map::PART_BLOCKS;
-use crate::store::stripe::{ROWS, parts_of_row};
+use crate::store::stripe::{BlockSet, Coded, parts_of_row};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::space::SpacePriority;
 use spline_types::{ChunkCommand, ChunkId, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, View};
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -18,70 +22,117 @@ const SEARCH_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Filling {
-    due: Vec<MapId>,
+    due: Vec<ChunkId>,
     searched_at: Option<Instant>,
+    /// Why a chunk of the last search has failed.
+    failure: Option<Failure>,
 }
 
 impl Filling {
     /// Fills for a while. Returns whether more is due.
-    pub(super) async fn advance(&mut self, leader: Leader<'_>) -> Result<bool, Failure> {
+    pub(super) async fn advance(
+        &mut self,
+        leader: Leader<'_>,
+        losses: &Losses,
+    ) -> Result<bool, Failure> {
         let Leader { copyset, orders, order, .. } = leader;
-        let is_due = |id: MapId| {
-            !id.is_kept() && (order.after.is_none() || orders.excludes(id.chunk.volume))
-        };
-        let may_be_due = order.after.is_none() || !orders.excluded.is_empty();
-        if !may_be_due || leader.table().shards.is_none() {
+        if leader.table().shards.is_none() {
             return Ok(false);
         }
+        let is_off = |chunk: ChunkId| order.after.is_none() || orders.excludes(chunk.volume);
 
         let begun = Instant::now();
         if self.due.is_empty() && self.searched_at.is_none_or(|at| begun - at >= SEARCH_EVERY) {
-            let store = &copyset.shared.store;
-            self.due =
-                store.list(|id, chunk| is_due(id) && chunk.map().history.coded.is_some()).await;
+            if order.after.is_none() || !orders.excluded.is_empty() {
+                let is_due = |id: MapId| !id.is_kept() && is_off(id.chunk);
+                let store = &copyset.shared.store;
+                let maps = store.list(|id, it| is_due(id) && it.map().history.coded.is_some());
+                self.due.extend(maps.await.iter().map(|id| id.chunk));
+            }
+            self.due.extend(&losses.to_fill);
             self.searched_at = Some(begun);
         }
 
         // A chunk that fails comes again with the next search, and does not hold up the others.
-        while let Some(id) = self.due.pop() {
-            if is_due(id) {
-                fill_chunk(leader, id.chunk).await.inspect_err(|_| self.searched_at = None)?;
+        while let Some(chunk) = self.due.pop() {
+            let Some(coded) = living_coded(leader, chunk) else { continue };
+            let wanted = match losses.get(coded.stripe.id) {
+                _ if is_off(chunk) => coded.blocks.difference(losses.lost_in(coded.stripe.id)),
+                Some(known) => known.loss.exposed.clone(),
+                None => continue,
+            };
+            if let Err(why) = fill_blocks(leader, chunk, &wanted).await {
+                self.failure = Some(why);
+                self.searched_at = None;
             }
             if begun.elapsed() > SLICE {
                 return Ok(true);
             }
         }
-        Ok(false)
+        self.failure.take().map_or(Ok(false), Err)
     }
 }
 
-async fn fill_chunk(leader: Leader<'_>, chunk: ChunkId) -> Result<(), Failure> {
-    let copyset = leader.copyset;
-    for parts in (0..ROWS).map(parts_of_row) {
-        let coded = copyset.shared.store.get(chunk).and_then(|it| it.map().history.coded.clone());
-        let Some(coded) = coded else { break };
-        let mut runs =
-            coded.blocks.runs(parts.start as u32 * PART_BLOCKS..parts.end as u32 * PART_BLOCKS);
-        let Some(first) = runs.next() else { continue };
-        let blocks = first.start..runs.last().map_or(first.end, |last| last.end);
+fn living_coded(leader: Leader<'_>, chunk: ChunkId) -> Option<Box<Coded>> {
+    leader.copyset.shared.store.get(chunk)?.map().history.coded.clone()
+}
 
-        let bytes = blocks.len() as u32 * CHUNK_BLOCK_BYTES;
-        let Some(range) = ChunkRange::new(blocks.start * CHUNK_BLOCK_BYTES, bytes) else {
-            continue;
-        };
-        let fence =
-            FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() };
-        let (op, view) = (ChunkOp::Write, View::PLAIN);
-        let write = ChunkCommand { copyset: copyset.shared.copyset, chunk, op, range, fence, view };
-        let fill = async {
-            let _room = copyset.admit(&write, bytes as usize, SpacePriority::Background)?;
-            copyset.fill(chunk, &coded, blocks).await
-        };
-        match leader.paced(bytes as usize, fill).await {
-            // The status shows its stripe as damaged.
-            Ok(()) | Err(Fault::Corrupt) => {}
-            Err(fault) => return Err(Failure::Replicas(fault)),
+/// Brings those of the `wanted` blocks into slots that are coded and not lost.
+pub(super) async fn fill_blocks(
+    leader: Leader<'_>,
+    chunk: ChunkId,
+    wanted: &BlockSet,
+) -> Result<(), Failure> {
+    for parts in wanted.rows().iter().map(parts_of_row) {
+        let Some(coded) = living_coded(leader, chunk) else { break };
+        let due = coded.blocks.intersection(wanted);
+        let row = parts.start as u32 * PART_BLOCKS..parts.end as u32 * PART_BLOCKS;
+        let runs = Vec::from_iter(due.runs(row));
+        let Some((first, last)) = runs.first().zip(runs.last()) else { continue };
+
+        // One entry takes the whole row if it can. After a lost block, smaller pieces are tried.
+        let span = first.start..last.end;
+        let has_others = span.clone().any(|block| coded.blocks.has(block) && !due.has(block));
+        let mut pending = if has_others { runs } else { vec![span] };
+        while let Some(blocks) = pending.pop() {
+            let runs = Vec::from_iter(due.runs(blocks.clone()));
+            match fill_range(leader, chunk, &coded, blocks.clone()).await {
+                Err(Fault::Corrupt) if runs.len() > 1 => pending.extend(runs),
+                Err(Fault::Corrupt) if blocks.len() > 1 => {
+                    pending.extend(blocks.map(|block| block..block + 1));
+                }
+                // The status shows a lost block.
+                Ok(()) | Err(Fault::Corrupt) => {}
+                Err(fault) => return Err(Failure::Replicas(fault)),
+            }
         }
     }
     Ok(())
+}
+
+async fn fill_range(
+    leader: Leader<'_>,
+    chunk: ChunkId,
+    coded: &Coded,
+    blocks: Range<u32>,
+) -> Result<(), Fault> {
+    let copyset = leader.copyset;
+    let bytes = blocks.len() as u32 * CHUNK_BLOCK_BYTES;
+    let range = ChunkRange::new(blocks.start * CHUNK_BLOCK_BYTES, bytes).ok_or(Fault::Internal)?;
+    let write = ChunkCommand {
+        copyset: copyset.shared.copyset,
+        chunk,
+        op: ChunkOp::Write,
+        range,
+        fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
+        view: View::PLAIN,
+    };
+
+    // A refusal must not count against the pace of rebuilds.
+    let room = copyset.admit(&write, bytes as usize, SpacePriority::Background)?;
+    let fill = async move {
+        let _room = room;
+        copyset.fill(Traffic::Background, chunk, coded, blocks).await
+    };
+    leader.paced(bytes as usize, fill).await
 }

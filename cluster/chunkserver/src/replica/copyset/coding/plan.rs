@@ -2,18 +2,29 @@
 //!
 //! Each block that any map has in the old stripe is carried over. The free positions take the cold
 //! blocks of the newest map. Older maps get those too, if they have them in the same slots.
+//!
+//! A row is coded if that takes fewer slots than its replicas, and goes back into slots if it takes
+//! more (`space_comes_back`).
 
 use crate::store::MapId;
 use crate::store::chunk_map::{Map, PARTS, Parts, Slot};
 use crate::store::stripe::{BlockSet, ROWS, Rows, Stripe, parts_of_row};
 use spline_types::Era;
-use spline_types::coding::SHARDS;
+use spline_types::coding::{REPLICAS_MIN, SHARDS};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// A new stripe is worth its cost if it frees so many slots on all disks together: 3 MiB.
+const GAIN_MIN: i64 = 48;
+/// A whole stripe goes back into slots if those take at most so many percent of its space.
+const REPLICATED_PERCENT_MAX: u64 = 75;
+
 /// What a plan may do.
 #[derive(Clone, Copy)]
-pub(super) struct Terms {
+pub(super) struct Terms<'a> {
+    /// The blocks that the old stripe has lost. A row in which a map names one takes no fresh
+    /// blocks, because they might have no parity there.
+    pub(super) lost: &'a BlockSet,
     /// The parts of the newest map that may be coded.
     pub(super) cold: Parts,
     pub(super) replicas: u64,
@@ -39,13 +50,14 @@ pub(super) struct Plan {
 
 impl Plan {
     /// `maps` are all of one chunk, the oldest first.
-    pub(super) fn of(maps: &[(MapId, Arc<Map>)], terms: Terms) -> Self {
+    pub(super) fn of(maps: &[(MapId, Arc<Map>)], terms: Terms<'_>) -> Self {
         let (mut old, mut carried) = (None, BlockSet::EMPTY);
         for coded in maps.iter().filter_map(|(_, map)| map.history.coded.as_ref()) {
             old = Some(coded.stripe);
             carried.add(&coded.blocks);
         }
 
+        let damaged = carried.intersection(terms.lost).rows();
         let (old_rows, needed) = (old.map_or(Rows::default(), |it| it.rows), carried.rows());
         let gain = i64::from(old_rows.count() - needed.count()) * SHARDS as i64;
         let mut plan =
@@ -54,7 +66,9 @@ impl Plan {
             return plan;
         };
 
-        for row in (0..ROWS).filter(|row| terms.may_grow || old_rows.has(*row)) {
+        for row in
+            (0..ROWS).filter(|row| (terms.may_grow || old_rows.has(*row)) && !damaged.has(*row))
+        {
             let parts = parts_of_row(row).filter(|part| terms.cold.has(*part));
             let parts = parts.map(|part| PartPlan::of(maps, newest, part, plan.carried.0[part]));
             let is_useful = |it: &PartPlan| it.freed > 0 || (terms.ignores_gain && it.fresh != 0);
@@ -96,10 +110,60 @@ impl Plan {
         self.rows().count() > self.old.map_or(0, |old| old.rows.count())
     }
 
+    /// Whether it gains enough for the work.
+    pub(super) fn is_worthwhile(&self) -> bool {
+        is_worthwhile(self.gain, self.old.map_or(0, |old| old.rows.count()), self.rows().count())
+    }
+
     /// The parts with fresh blocks.
     pub(super) fn parts(&self) -> Parts {
         (0..PARTS).filter(|part| self.fresh.0[*part] != 0).collect()
     }
+}
+
+/// A small stripe can gain only little, but it also costs little to halve it.
+fn is_worthwhile(gain: i64, old_rows: u32, new_rows: u32) -> bool {
+    gain >= GAIN_MIN || (gain > 0 && 2 * new_rows <= old_rows)
+}
+
+/// The rows of a chunk's stripe that should go back into slots, because they take less space there.
+/// Only a new stripe frees single rows. Unless one `may_be_made`, all rows go back, or none.
+pub(super) fn rows_to_fill(
+    maps: &[(MapId, Arc<Map>)],
+    terms: Terms<'_>,
+    may_be_made: bool,
+) -> Rows {
+    let Some(((id, living), kept)) = maps.split_last() else { return Rows(0) };
+    let Some(coded) =
+        living.history.coded.as_ref().filter(|_| !id.is_kept() && !terms.ignores_gain)
+    else {
+        return Rows(0);
+    };
+    // A fill changes no kept map, and cannot read a lost block.
+    let mut staying = coded.blocks.intersection(terms.lost);
+    kept.iter()
+        .filter_map(|(_, map)| map.history.coded.as_ref())
+        .for_each(|it| staying.add(&it.blocks));
+    let movable = Rows(coded.blocks.rows().0 & !staying.rows().0);
+
+    // A member that is missing will be replaced.
+    let replicas = terms.replicas.max(REPLICAS_MIN.into());
+    let slots_of = |row: usize| {
+        parts_of_row(row).filter(|part| living.data_blocks(*part) != 0).count() as u64 * replicas
+    };
+    let old_rows = coded.stripe.rows.count();
+    if !may_be_made {
+        let slots: u64 = movable.iter().map(slots_of).sum();
+        let is_smaller =
+            slots * 100 <= u64::from(old_rows) * SHARDS as u64 * REPLICATED_PERCENT_MAX;
+        return if is_smaller && staying.is_empty() { movable } else { Rows(0) };
+    }
+
+    let sparse = Rows::from_iter(movable.iter().filter(|row| slots_of(*row) < SHARDS as u64));
+    let new_rows = Rows(coded.blocks.rows().0 | staying.rows().0).count() - sparse.count();
+    let slots: u64 = sparse.iter().map(slots_of).sum();
+    let gain = i64::from(old_rows - new_rows) * SHARDS as i64 - slots as i64;
+    if is_worthwhile(gain, old_rows, new_rows) { sparse } else { Rows(0) }
 }
 
 /// The blocks of one part that could be coded, and the slots that this frees.
@@ -141,15 +205,61 @@ mod tests {
 
     const KEPT: Era = Era::new(2);
 
-    fn plan(maps: &[&Map], may_grow: bool) -> Plan {
+    fn family(maps: &[&Map]) -> Vec<(MapId, Arc<Map>)> {
         let chunk = ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(0) };
         let ends = [KEPT, MapId::LIVING];
         let maps = ends[2 - maps.len()..].iter().zip(maps);
-        let maps =
-            maps.map(|(until, map)| (MapId { chunk, until: *until }, Arc::new(Map::clone(map))));
-        let terms =
-            Terms { cold: (0..PARTS).collect(), replicas: 3, may_grow, ignores_gain: false };
-        Plan::of(&Vec::from_iter(maps), terms)
+        maps.map(|(until, map)| (MapId { chunk, until: *until }, Arc::new(Map::clone(map))))
+            .collect()
+    }
+
+    fn terms() -> Terms<'static> {
+        let cold = (0..PARTS).collect();
+        Terms { lost: &BlockSet::EMPTY, cold, replicas: 3, may_grow: true, ignores_gain: false }
+    }
+
+    fn plan(maps: &[&Map], may_grow: bool) -> Plan {
+        Plan::of(&family(maps), Terms { may_grow, ..terms() })
+    }
+
+    /// A map that has these parts in a stripe with so many rows.
+    fn with_coded(rows: usize, parts: impl IntoIterator<Item = usize>) -> Map {
+        let mut blocks = BlockSet::EMPTY;
+        parts.into_iter().for_each(|part| blocks.0[part] = u16::MAX);
+        let stripe = Stripe { rows: (0..rows).collect(), ..Stripe::default() };
+        let mut map = Map::default();
+        map.history.coded = Some(Box::new(Coded { stripe, blocks }));
+        map
+    }
+
+    #[test]
+    fn a_row_goes_back_into_slots_if_that_frees_enough() {
+        let filled = |maps: &[&Map], may_be_made| rows_to_fill(&family(maps), terms(), may_be_made);
+        let sparse_until = |rows: usize| {
+            with_coded(ROWS, (0..PARTS).filter(|part| part / 4 >= rows || part % 4 == 0))
+        };
+        assert_eq!(filled(&[&sparse_until(16)], true), Rows(0xFFFF));
+        assert_eq!(filled(&[&sparse_until(15)], true), Rows(0));
+        assert_eq!(filled(&[&with_coded(ROWS, (0..PARTS).step_by(2))], true), Rows(0));
+        assert_eq!(filled(&[&with_coded(2, [0, 4, 5, 6])], true), Rows(1), "a small stripe");
+
+        let snapshot = with_coded(ROWS, [1]);
+        assert_eq!(filled(&[&snapshot, &sparse_until(ROWS)], true), Rows(!1));
+        assert_eq!(filled(&[&snapshot, &sparse_until(ROWS)], false), Rows(0));
+        assert_eq!(filled(&[&sparse_until(60)], false), Rows(u64::MAX));
+        assert_eq!(filled(&[&sparse_until(16)], false), Rows(0));
+    }
+
+    #[test]
+    fn a_row_with_a_lost_block_takes_no_fresh_blocks() {
+        let mut living = with_coded(2, [0, 4]);
+        [1, 2, 5, 6].into_iter().for_each(|part| living.put(part, Slot(part as u32), u16::MAX));
+        let mut lost = BlockSet::EMPTY;
+        // No map names the second one.
+        [3, 5 * 16].into_iter().for_each(|block| lost.insert(block));
+
+        let found = Plan::of(&family(&[&living]), Terms { lost: &lost, ..terms() });
+        assert_eq!(Vec::from_iter(found.parts().iter()), [5, 6]);
     }
 
     fn with_parts(parts: impl IntoIterator<Item = usize>) -> Map {

@@ -1,19 +1,19 @@
-//! Compares the shards with the maps: repairs the fragments that are missing or damaged, and
-//! deletes those that no map names.
+//! Compares the shards with the maps: repairs the fragments that are missing or damaged, and finds
+//! the garbage and the losses.
 //!
 //! `named_is_kept`: the shards are listed before an entry cancels the pending stripe, so no listed
-//! fragment gets a name later. And a fragment is deleted only when all members have the entries
-//! that have ended its names. That also keeps a leader from deleting whom a salvage has banned.
-//! Invariants: `stripes_heal`, `space_comes_back`.
+//! fragment gets a name later. Invariants: `stripes_heal`, `space_comes_back`.
 
-use super::{Failure, Leader, SLICE};
-use crate::shards::stripes::{Positions, StripeError, Stripes, is_final, with_parity};
-use crate::store::stripe::{FragmentId, Stripe, StripeId};
-use futures_util::future::join_all;
-use spline_types::Fault;
-use spline_types::coding::{DATA_FRAGMENTS, SHARDS, ShardId};
-use spline_types::limits::CHUNK_BLOCK_BYTES;
-use std::collections::{BTreeMap, BTreeSet};
+use super::garbage::Garbage;
+use super::listing::{Listing, count, fragment_bytes};
+use super::losses::{Losses, STALE_AFTER, StripeLoss};
+use super::{Failure, Leader, NamedStripe, SLICE};
+use crate::shards::decoding::Loss;
+use crate::shards::stripes::{Positions, StripeError, Stripes};
+use crate::store::stripe::StripeId;
+use rand::seq::SliceRandom;
+use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,71 +23,40 @@ const SWEEP_AFTER_CHANGES: Duration = Duration::from_secs(30);
 const SWEEP_SOON: Duration = Duration::from_secs(2);
 /// and without changes.
 const SWEEP_EVERY: Duration = Duration::from_hours(1);
-/// Most fragments that should wait for their deletion.
-const BACKLOG_FRAGMENTS: usize = 4 * SHARDS;
 
-/// What all shards have.
-pub(super) struct Listing {
-    lists: Vec<Result<BTreeSet<FragmentId>, Fault>>,
-    /// The shards that have not answered, but may do so later.
-    pub(super) silent: Positions,
-}
-
-impl Listing {
-    pub(super) async fn of(stripes: Stripes<'_>) -> Self {
-        let lists = join_all((0..SHARDS).map(|position| stripes.list(position))).await;
-        let is_silent =
-            |at: usize| lists[at].as_ref().is_err_and(|it| !is_final(*it)) && !stripes.lost[at];
-        Self { silent: std::array::from_fn(is_silent), lists }
-    }
-
-    /// The shards that are not known to have their fragment of a stripe.
-    pub(super) fn lacking(&self, stripe: StripeId) -> Positions {
-        std::array::from_fn(|position| {
-            let id = fragment_at(stripe, position);
-            !self.lists[position].as_ref().is_ok_and(|list| list.contains(&id))
-        })
-    }
-
-    /// Why a stripe can not be decoded, if the lists show that.
-    pub(super) fn obstacle(&self, stripe: StripeId) -> Option<StripeError> {
-        let there = SHARDS - count(self.lacking(stripe));
-        let may_be_enough = there + count(self.silent) >= DATA_FRAGMENTS;
-        let error = if may_be_enough { StripeError::Unreachable } else { StripeError::Damaged };
-        (there < DATA_FRAGMENTS).then_some(error)
-    }
-}
-
-pub(super) fn fragment_at(stripe: StripeId, position: usize) -> FragmentId {
-    FragmentId { stripe, index: stripe.fragment_at(position) as u8 }
-}
-
-pub(super) fn fragment_bytes(stripe: &Stripe) -> usize {
-    (stripe.fragment_blocks() * CHUNK_BLOCK_BYTES) as usize
-}
-
-fn count(positions: Positions) -> usize {
-    positions.into_iter().filter(|it| *it).count()
-}
-
-/// What a sweep has seen. Another is due when this changes.
+/// What a sweep has seen of the shards. When this changes, they may have more or less than then.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct ShardsSeen {
     table_version: u32,
     starts: u64,
-    stripes: u64,
+    lost: Positions,
+    is_paused: bool,
+}
+
+/// A stripe that is to be checked.
+#[derive(Clone, Copy)]
+struct DueStripe {
+    named: NamedStripe,
+    /// It may have bad blocks, which no list shows.
+    is_doubted: bool,
+    /// It may have a loss of which this leader does not know yet.
+    is_unknown: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Sweeper {
-    last: Option<(Instant, Seen)>,
+    pub(super) garbage: Garbage,
+    pub(super) losses: Losses,
+    /// When the last sweep has ended; `None` if it has left stripes, or a volume was deleted since.
+    ended_at: Option<Instant>,
+    shards_seen: Option<ShardsSeen>,
+    stripes_seen: u64,
     /// Fragments were put since, or the last sweep has left something.
     has_changes: bool,
-    /// By the index from which on no map names them, the fragments to delete, each with its
-    /// position.
-    garbage: BTreeMap<u64, Vec<(usize, FragmentId)>>,
-    /// The stripes that a read of all fragments could not recover.
-    damaged: BTreeSet<StripeId>,
+    /// A shard lacks fragments that can be repaired once other shards answer.
+    has_waiting: bool,
+    /// The index at which it has last looked for deleted volumes.
+    deletions_seen: Option<u64>,
 }
 
 impl Sweeper {
@@ -95,31 +64,9 @@ impl Sweeper {
         self.has_changes = true;
     }
 
-    /// Has a stripe deleted that no map names from the entry `index` on.
-    pub(super) fn add_garbage(&mut self, stripe: StripeId, index: u64) {
-        let fragments = (0..SHARDS).map(|position| (position, fragment_at(stripe, position)));
-        self.garbage.entry(index).or_default().extend(fragments);
-    }
-
-    /// Whether much garbage waits for a member.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.garbage.values().map(Vec::len).sum::<usize>() >= BACKLOG_FRAGMENTS
-    }
-
-    /// Deletes the garbage of which all members know. The next sweep finds what a failure leaves.
+    /// Deletes the garbage that waits for no member.
     pub(super) async fn collect(&mut self, leader: Leader<'_>) {
-        let synced = leader.copyset.synced_by_all();
-        let Some(stripes) = leader.stripes().filter(|_| leader.ensure_leading().is_ok()) else {
-            return;
-        };
-        let due =
-            Vec::from_iter(self.garbage.extract_if(..=synced, |_, _| true).flat_map(|it| it.1));
-
-        let delete = async |position: usize| {
-            let ids = Vec::from_iter(due.iter().filter(|it| it.0 == position).map(|it| it.1));
-            ids.is_empty() || stripes.delete(position, &ids).await.is_ok()
-        };
-        self.has_changes |= join_all((0..SHARDS).map(delete)).await.contains(&false);
+        self.has_changes |= !self.garbage.collect(leader).await;
     }
 
     /// Sweeps if that is due. Returns whether more is to be repaired.
@@ -127,177 +74,240 @@ impl Sweeper {
         let Leader { copyset, order, .. } = leader;
         let Some(stripes) = leader.stripes() else {
             *self = Self::default();
-            publish_findings(leader, Vec::new(), 0);
+            let mut state = copyset.coding.state.lock();
+            state.incomplete.clear();
+            state.held_back = Default::default();
             return Ok(false);
         };
-        self.collect(leader).await;
+        self.find_deletions(leader);
 
-        let seen = Seen {
+        let seen = ShardsSeen {
             table_version: leader.table().version,
             starts: order.starts,
-            stripes: copyset.shared.store.stored_bytes().stripes,
+            lost: stripes.lost,
+            is_paused: order.is_paused,
         };
-        let is_due = self.last.is_none_or(|(at, last)| {
-            let state = copyset.coding.state.lock();
-            let may_lack = Seen { stripes: seen.stripes, ..last } != seen
-                || !state.suspects.is_subset(&self.damaged)
-                || (!state.incomplete.is_empty() && !order.is_paused);
-            let has_changed = self.has_changes || last != seen;
-            at.elapsed()
-                >= match (has_changed, order.is_short_of_space) {
-                    _ if may_lack => SWEEP_SOON,
-                    (true, true) => SWEEP_SOON,
-                    (true, false) => SWEEP_AFTER_CHANGES,
-                    (false, _) => SWEEP_EVERY,
-                }
-        });
-        if !is_due {
+        if self.ended_at.is_some_and(|at| at.elapsed() < self.pause(leader, seen)) {
             return Ok(false);
         }
 
-        self.last = None;
+        self.ended_at = None;
+        if self.shards_seen.replace(seen) != Some(seen) {
+            self.losses.expire();
+        }
         let listing = Listing::of(stripes).await;
         let named = leader.named_stripes().await?;
-        self.note_garbage(leader, &listing, &named);
-        let has_more = self.repair(leader, stripes, &listing, &named).await?;
-
         // The store counts later, and would miss a stripe that comes and goes before it does.
-        let seen = Seen { stripes: named.len() as u64, ..seen };
-        self.last = (!has_more).then(|| (Instant::now(), seen));
-        Ok(has_more)
-    }
-
-    fn note_garbage(
-        &mut self,
-        leader: Leader<'_>,
-        listing: &Listing,
-        named: &BTreeMap<StripeId, Stripe>,
-    ) {
-        let lists = listing.lists.iter().enumerate();
-        let listed = lists.flat_map(|(at, list)| list.iter().flatten().map(move |id| (at, *id)));
-        let is_unnamed = |&(position, id): &(usize, FragmentId)| {
-            !named.contains_key(&id.stripe) || id != fragment_at(id.stripe, position)
-        };
-
-        // Garbage that waits is listed again. With a later index, it might wait for ever.
-        let waiting = BTreeSet::from_iter(self.garbage.values().flatten().copied());
-        let garbage = listed.filter(is_unnamed).filter(|it| !waiting.contains(it));
-        self.garbage.entry(leader.begun()).or_default().extend(garbage);
-        self.garbage.retain(|_, fragments| !fragments.is_empty());
+        self.stripes_seen = named.len() as u64;
         self.has_changes = listing.silent.contains(&true);
-        self.damaged.retain(|id| named.contains_key(id));
+        self.garbage.add_listed(leader, &listing, |id| named.contains_key(&id));
         tracing::debug!(
-            copyset = %leader.order.copyset,
+            copyset = %order.copyset,
             stripes = named.len(),
-            garbage = self.garbage.values().map(Vec::len).sum::<usize>(),
+            garbage = self.garbage.fragments(),
             silent = count(listing.silent),
             "the shards are listed"
         );
+
+        let has_more = self.repair(leader, stripes, &listing, &named).await?;
+        self.ended_at = (!has_more).then(Instant::now);
+        Ok(has_more)
     }
 
-    /// Repairs for a while, first the stripes that lack most. Returns whether some are left.
+    /// Makes a sweep due at once if a volume with stripes was deleted.
+    fn find_deletions(&mut self, Leader { copyset, .. }: Leader<'_>) {
+        let applied = copyset.group.applied();
+        if std::mem::replace(&mut self.deletions_seen, applied) == applied {
+            return;
+        }
+        let fence = copyset.fence();
+        if copyset.coding.owners.lock().take_deletions(|volume| fence.is_deleted(volume)) {
+            self.ended_at = None;
+        }
+    }
+
+    /// The least time between the last sweep and the next.
+    fn pause(&self, Leader { copyset, order, .. }: Leader<'_>, seen: ShardsSeen) -> Duration {
+        let now = Instant::now();
+        let may_check = |id: &StripeId| self.losses.may_check(*id, now);
+        let may_lack = self.shards_seen != Some(seen)
+            || copyset.coding.state.lock().suspects.iter().any(may_check)
+            || (self.has_waiting && !order.is_paused);
+        let has_changed =
+            self.has_changes || self.stripes_seen != copyset.shared.store.stored_bytes().stripes;
+
+        if may_lack || (has_changed && order.is_short_of_space) {
+            SWEEP_SOON
+        } else if has_changed {
+            SWEEP_AFTER_CHANGES
+        } else if !self.losses.is_empty() {
+            STALE_AFTER
+        } else {
+            SWEEP_EVERY
+        }
+    }
+
+    /// The stripes to check, the most urgent last. Equal ones come in a random order, so that one
+    /// which fails slowly does not take the time of the others again and again.
+    fn due_stripes(
+        &self,
+        leader: Leader<'_>,
+        stripes: Stripes<'_>,
+        listing: &Listing,
+        named: &BTreeMap<StripeId, NamedStripe>,
+    ) -> Vec<DueStripe> {
+        let now = Instant::now();
+        let may_check = |id: &StripeId| self.losses.may_check(*id, now);
+        let suspects =
+            Vec::from_iter(leader.copyset.coding.state.lock().suspects.extract_if(.., may_check));
+
+        let mut due = Vec::new();
+        for (id, named) in named {
+            let obstacle = listing.obstacle(*id);
+            let is_suspect = suspects.binary_search(id).is_ok();
+            let is_doubted = is_suspect || listing.damaged.contains(id);
+            let is_new = self.losses.get(*id).is_none();
+            let is_unknown = is_new && (is_doubted || obstacle.is_some());
+            let is_due = is_unknown
+                || is_suspect
+                || (is_new && to_put(stripes, listing, *id).contains(&true))
+                || self.losses.is_stale(*id, listing.silent, now);
+            if is_due && obstacle != Some(StripeError::Unreachable) {
+                due.push(DueStripe { named: *named, is_doubted, is_unknown });
+            }
+        }
+        due.shuffle(&mut rand::rng());
+        due.sort_by_key(|it| (it.is_unknown, count(listing.lacking(it.named.stripe.id))));
+        due
+    }
+
+    /// Repairs for a while. Returns whether some stripes are left.
     async fn repair(
         &mut self,
         leader: Leader<'_>,
         stripes: Stripes<'_>,
         listing: &Listing,
-        named: &BTreeMap<StripeId, Stripe>,
+        named: &BTreeMap<StripeId, NamedStripe>,
     ) -> Result<bool, Failure> {
-        let suspects = std::mem::take(&mut leader.copyset.coding.state.lock().suspects);
-        let to_put = |id: StripeId| -> Positions {
-            let lacking = listing.lacking(id);
-            std::array::from_fn(|at| lacking[at] && listing.lists[at].is_ok() && !stripes.lost[at])
-        };
-        let is_beyond_repair = |id: &StripeId| listing.obstacle(*id) == Some(StripeError::Damaged);
-        let is_doubted = |id: &StripeId| suspects.contains(id) || self.damaged.contains(id);
-        let is_due = |it: &&Stripe| {
-            listing.obstacle(it.id).is_none()
-                && (is_doubted(&it.id) || to_put(it.id).contains(&true))
-        };
-        let mut due =
-            Vec::from_iter(named.values().filter(is_due).map(|it| (*it, is_doubted(&it.id))));
-        due.sort_by_key(|(stripe, _)| count(listing.lacking(stripe.id)));
-
-        let (begun, mut outcome) = (Instant::now(), Ok(()));
-        let mut left = Vec::new();
+        let mut due = self.due_stripes(leader, stripes, listing, named);
         let waits = |id: &&StripeId| listing.obstacle(**id) == Some(StripeError::Unreachable);
-        let waiting = Vec::from_iter(named.keys().filter(waits).copied());
-        // A shard does not become whole by falling silent.
-        let known = leader.copyset.coding.state.lock().incomplete.clone();
-        let publish = |sweeper: &Self, stripes_left: &[(Stripe, bool)]| {
-            let unrepaired = || stripes_left.iter().map(|(it, _)| &it.id).chain(&waiting);
-            let lacks = |at: &usize| {
-                (listing.silent[*at] && known.contains(&stripes.shards[*at]))
-                    || unrepaired().any(|id| to_put(*id)[*at])
-            };
-            let incomplete = (0..SHARDS).filter(lacks).map(|at| stripes.shards[at]).collect();
-            let is_damaged = |id: &&StripeId| is_beyond_repair(id) || sweeper.damaged.contains(id);
-            publish_findings(leader, incomplete, named.keys().filter(is_damaged).count());
-        };
-        publish(self, &due);
-        note_listed(leader, stripes, listing);
-        while let Some((stripe, is_doubted)) = due.pop() {
-            let repair =
-                repair(stripes, &stripe, listing.lacking(stripe.id), to_put(stripe.id), is_doubted);
-            match leader.paced(fragment_bytes(&stripe) * DATA_FRAGMENTS, Box::pin(repair)).await {
-                Ok(()) => _ = self.damaged.remove(&stripe.id),
-                Err(Failure::Stripe(StripeError::Damaged)) => _ = self.damaged.insert(stripe.id),
-                Err(failure) => {
-                    outcome = Err(failure);
-                    left.push((stripe, is_doubted));
+        let mut waiting = Vec::from_iter(named.keys().filter(waits).copied());
+        self.publish(leader, stripes, listing, &due, &waiting).await;
+
+        let begun = Instant::now();
+        let mut failed = Vec::new();
+        let mut failure = None;
+        let mut has_progress = false;
+        while begun.elapsed() <= SLICE
+            && let Some(next) = due.pop()
+        {
+            match Box::pin(self.check(leader, stripes, listing, next)).await {
+                Ok(is_answered) => {
+                    has_progress = true;
+                    waiting.extend((!is_answered).then_some(next.named.stripe.id));
                 }
-            }
-            if begun.elapsed() > SLICE && !self.damaged.contains(&stripe.id) {
-                break;
+                Err(why) => {
+                    failure = Some(why);
+                    failed.push(DueStripe { is_unknown: false, ..next });
+                }
             }
         }
 
         let has_more = !due.is_empty();
-        left.append(&mut due);
-        left.iter()
-            .filter(|(_, is_doubted)| *is_doubted)
-            .for_each(|(it, _)| leader.copyset.suspect(it.id));
-        publish(self, &left);
-        outcome.map(|()| has_more)
+        due.append(&mut failed);
+        for left in due.iter().filter(|it| it.is_doubted) {
+            leader.copyset.suspect(left.named.stripe.id);
+        }
+        self.publish(leader, stripes, listing, &due, &waiting).await;
+        match failure {
+            Some(why) if !(has_more && has_progress) => Err(why),
+            _ => Ok(has_more),
+        }
+    }
+
+    /// Repairs one stripe as far as possible, and notes what it has lost. Returns whether all
+    /// shards have answered that were listed.
+    async fn check(
+        &mut self,
+        leader: Leader<'_>,
+        stripes: Stripes<'_>,
+        listing: &Listing,
+        DueStripe { named: NamedStripe { chunk, stripe }, is_doubted, .. }: DueStripe,
+    ) -> Result<bool, Failure> {
+        let mut found = StripeLoss {
+            chunk,
+            loss: Box::new(Loss::NONE),
+            has_wrong_block: false,
+            silent: listing.silent,
+            lacking: Positions::default(),
+            checked_at: Some(Instant::now()),
+        };
+        if listing.obstacle(stripe.id).is_some() && !is_doubted {
+            // Nothing can be decoded, and the lists tell what is lost.
+            let lacking = listing.lacking(stripe.id);
+            let may_have = |position: usize| !lacking[position] || listing.silent[position];
+            *found.loss = Loss::of(stripe.rows, |at, _| may_have(stripe.id.position_of(at)));
+            self.losses.set(stripe.id, found);
+            tokio::task::yield_now().await;
+            return Ok(true);
+        }
+
+        let check = stripes.check(&stripe, listing.faults(stripe.id));
+        let checked = leader.paced(fragment_bytes(&stripe) * DATA_FRAGMENTS, check).await?;
+        if let Some(loss) = checked.loss {
+            found.loss = loss;
+            found.has_wrong_block = checked.has_wrong_block;
+            found.silent = checked.silent;
+            found.lacking = checked.lacking;
+            found.checked_at = checked.refusal.is_none().then(Instant::now);
+            self.losses.set_checked(stripe.id, found);
+        } else {
+            self.losses.remove(stripe.id);
+        }
+
+        let is_answered = checked.silent == listing.silent;
+        self.has_changes |= !is_answered;
+        checked.refusal.map_or(Ok(is_answered), |(shard, fault)| Err(Failure::Shard(shard, fault)))
+    }
+
+    /// Puts the findings into the next report, while some stripes are still `due` or `waiting`.
+    async fn publish(
+        &mut self,
+        leader: Leader<'_>,
+        stripes: Stripes<'_>,
+        listing: &Listing,
+        due: &[DueStripe],
+        waiting: &[StripeId],
+    ) {
+        self.losses.count(leader).await;
+        let is_unrepaired = |position: usize| {
+            let left = due.iter().map(|it| it.named.stripe.id).chain(waiting.iter().copied());
+            let mut left = left.filter(|id| listing.obstacle(*id) != Some(StripeError::Damaged));
+            left.any(|id| self.losses.get(id).is_none() && to_put(stripes, listing, id)[position])
+        };
+        let unrepaired: Positions = std::array::from_fn(is_unrepaired);
+
+        let mut state = leader.copyset.coding.state.lock();
+        // A shard does not become whole by falling silent.
+        let stays =
+            |at: usize| listing.silent[at] && state.incomplete.contains(&stripes.shards[at]);
+        self.has_waiting = (0..SHARDS).any(|at| unrepaired[at] || stays(at));
+        let lacks = |at: &usize| unrepaired[*at] || stays(*at) || self.losses.lacks_any(*at);
+        let incomplete = (0..SHARDS).filter(lacks).map(|at| stripes.shards[at]).collect();
+        state.incomplete = incomplete;
+
+        // The metadata server keeps the damage of the last leader until a shard is listed.
+        if !state.listed.is_empty() || due.iter().all(|it| !it.is_unknown) {
+            let is_listed =
+                |at: &usize| listing.listed[*at] || state.listed.contains(&stripes.shards[*at]);
+            let listed = (0..SHARDS).filter(is_listed).map(|at| stripes.shards[at]).collect();
+            state.listed = listed;
+        }
     }
 }
 
-/// Notes the shards for which the findings hold.
-fn note_listed(leader: Leader<'_>, stripes: Stripes<'_>, listing: &Listing) {
-    let listed = &mut leader.copyset.coding.state.lock().listed;
-    let is_listed =
-        |at: &usize| listing.lists[*at].is_ok() || listed.contains(&stripes.shards[*at]);
-    *listed = (0..SHARDS).filter(is_listed).map(|at| stripes.shards[at]).collect();
-}
-
-/// Makes them part of the next report.
-fn publish_findings(leader: Leader<'_>, incomplete: Vec<ShardId>, damaged: usize) {
-    let mut state = leader.copyset.coding.state.lock();
-    if damaged as u64 > state.damaged_stripes {
-        let copyset = leader.order.copyset;
-        tracing::error!(%copyset, stripes = damaged, "stripes have too few sound fragments");
-    }
-    (state.incomplete, state.damaged_stripes) = (incomplete, damaged as u64);
-}
-
-/// Puts fragments of a stripe again. If it `is_doubted`, only a read of all shows which.
-async fn repair(
-    stripes: Stripes<'_>,
-    stripe: &Stripe,
-    lacking: Positions,
-    to_put: Positions,
-    is_doubted: bool,
-) -> Result<(), Failure> {
-    if is_doubted {
-        return Ok(stripes.check(stripe).await.map(drop)?);
-    }
-
-    let data = stripes.load(stripe, lacking).await?.data;
-    let fragments = with_parity(data).await.ok_or(Failure::Disk(Fault::Internal))?;
-    for position in (0..SHARDS).filter(|position| to_put[*position]) {
-        let put =
-            stripes.repair(stripe.id, position, fragments[stripe.id.fragment_at(position)].clone());
-        put.await.map_err(|fault| Failure::Shard(stripes.shards[position], fault))?;
-    }
-    Ok(())
+/// The shards that lack their fragment of a stripe, and can take it.
+fn to_put(stripes: Stripes<'_>, listing: &Listing, id: StripeId) -> Positions {
+    let lacking = listing.lacking(id);
+    std::array::from_fn(|at| lacking[at] && listing.listed[at] && !stripes.lost[at])
 }
