@@ -1,5 +1,5 @@
-//! The checks for slower fallbacks that this host's servers and exports use: no io_uring, no direct
-//! IO, no write-zeroes.
+//! The checks for slower fallbacks that this host's servers, exports and mounts use: no io_uring, no
+//! direct IO, no write-zeroes, no `syncfs`.
 //!
 //! What a process uses is taken from its open files. What a disk or the kernel can do is tried.
 
@@ -63,7 +63,26 @@ fn find(runtime_dir: &Path) -> anyhow::Result<Vec<Finding>> {
         found.extend(of_local_file(&path, &processes));
         found.extend(file_without_write_zeroes(&path));
     }
+
+    let mounts = fs::read("/proc/self/mounts")?;
+    found.extend(String::from_utf8_lossy(&mounts).lines().filter_map(mount_without_syncfs));
     Ok(found)
+}
+
+/// `line` is one of the kernel's table of mounts.
+fn mount_without_syncfs(line: &str) -> Option<Finding> {
+    let [_, dir, "fuse.spline", options, ..] = Vec::from_iter(line.split(' '))[..] else {
+        return None;
+    };
+    options.split(',').any(|option| option == "rw").then(|| {
+        Finding::warning(
+            format!(
+                "{dir} is not told of syncfs, so each change waits for its commit, unless it has \
+                 the option nosyncfs"
+            ),
+            "mount it again as root, on Linux 6.18 or newer with loop devices",
+        )
+    })
 }
 
 fn is_log_segment(file: &&OpenFile) -> bool {
@@ -227,6 +246,19 @@ mod tests {
         assert_says(&of(&[log(true), slab(true)]), &["no io_uring"]);
         assert_says(&of(&[RING, log(false), slab(true)]), &["its log in /d/raft,"]);
         assert_says(&of(&[RING, log(true), slab(false)]), &["its slabs in /d/pool,"]);
+    }
+
+    #[test]
+    fn only_a_writable_mount_of_the_slow_type_is_named() {
+        let lines = [
+            "a /slow fuse.spline rw,nosuid 0 0",
+            "a /fast fuseblk.spline rw,nosuid 0 0",
+            "a /read fuse.spline ro,nosuid 0 0",
+        ];
+        assert_says(
+            &Vec::from_iter(lines.into_iter().filter_map(mount_without_syncfs)),
+            &["/slow"],
+        );
     }
 
     #[test]
