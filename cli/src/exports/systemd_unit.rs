@@ -22,8 +22,9 @@ pub(super) const DIR: &str = "/run/spline-export";
 const BOOT_DIR: &str = "/etc/spline/export";
 /// The line of a config whose export waits.
 const MIGRATE: &str = "migrate = true\n";
-/// The line of a config whose export takes its volume from another host.
-const FORCE: &str = "force = true\n";
+/// The environment of a service that takes its volume from another host. nebd accepts that only as
+/// a flag.
+const FORCE: &str = "NEBD_FLAGS=--force\n";
 
 /// Whether the services may write to this runtime directory.
 pub(super) fn is_for(runtime_dir: &Path) -> bool {
@@ -66,6 +67,22 @@ impl Unit {
         Path::new(DIR).join(format!("{}.toml", self.instance))
     }
 
+    fn environment(&self) -> PathBuf {
+        Path::new(DIR).join(format!("{}.env", self.instance))
+    }
+
+    /// Sets whether the service's next process takes the volume from another host.
+    fn set_force(&self, force: bool) -> anyhow::Result<()> {
+        let path = self.environment();
+        let changed = match force {
+            true => config_file::replace_shared(&path, FORCE),
+            false if path.exists() => fs::remove_file(&path),
+            false => Ok(()),
+        };
+        changed
+            .with_context(|| format!("cannot change this file, use sudo: path={}", path.display()))
+    }
+
     /// Replaces the config at once, because the service may restart at any time.
     fn configure(&self, text: &str) -> anyhow::Result<()> {
         config_file::replace_shared(&self.config(), text).with_context(|| {
@@ -77,14 +94,14 @@ impl Unit {
     pub(super) fn start(&self, spec: &NebdSpec, reach: Exposure) -> anyhow::Result<ExportStatus> {
         let unit = self.name();
         let wait = Wait::at_most(SERVE_LIMIT);
-        let config = toml(spec, reach)?;
-        self.configure(&config)?;
+        self.configure(&toml(spec, reach)?)?;
+        self.set_force(spec.force && !spec.migrate)?;
         systemctl::order(&["start", "--no-block", &unit])?;
         loop {
             let found = super::status_of(spec.listen.kind(), &spec.volume, &spec.runtime_dir)?;
             if let Some(found) = found.filter(|export| export.alive) {
                 // A later process must not take the volume back.
-                config.strip_suffix(FORCE).map(|ordinary| self.configure(ordinary)).transpose()?;
+                self.set_force(false)?;
                 if self.boot_config().exists() {
                     self.save_config()?;
                 }
@@ -154,6 +171,7 @@ impl Unit {
         // At a shutdown the service is ordered after the one that stops the guests, which waits for
         // this command.
         systemctl::order(&["stop", "--job-mode=ignore-dependencies", &self.name()])?;
+        self.set_force(false)?;
         fs::remove_file(self.config())
             .with_context(|| format!("can not remove the config: path={}", self.config().display()))
     }
@@ -191,6 +209,6 @@ fn toml(spec: &NebdSpec, reach: Exposure) -> anyhow::Result<String> {
 
     text += &setting("read_only", spec.read_only);
     text.extend(spec.shared.then(|| setting("shared", true)));
-    text.extend(spec.migrate.then_some(MIGRATE).or(spec.force.then_some(FORCE)));
+    text.extend(spec.migrate.then_some(MIGRATE));
     Ok(text)
 }

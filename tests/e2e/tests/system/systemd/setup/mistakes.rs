@@ -2,7 +2,7 @@
 
 use super::super::host::LIMIT;
 use super::hosts::{self, Host, Hosts};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use spline_harness::wait_until;
 
 pub(super) fn before_init(host: &Host) -> anyhow::Result<()> {
@@ -86,7 +86,8 @@ pub(super) fn afterwards(hosts: &Hosts) -> anyhow::Result<()> {
 /// The service is started as a boot would do it.
 pub(super) fn export_without_volume(host: &Host) -> anyhow::Result<()> {
     const UNIT: &str = "spline-export@gone.nbd.service";
-    host.sh("spline volume create gone 1G && spline export start gone --at-boot")?;
+    host.sh("spline volume create gone 1G && spline export start gone --at-boot --force")?;
+    host.sh("test ! -e /run/spline-export/gone.nbd.env").context("a restart must not force")?;
     host.sh(&format!("systemctl stop {UNIT} && spline volume rm gone --yes"))?;
     host.sh(&format!("systemctl start --no-block {UNIT}"))?;
 
