@@ -81,8 +81,9 @@ impl Refreshes {
 impl Refresh {
     /// Returns false when it has replied.
     fn advance(&mut self, number: ChangeNumber, cx: &mut Context) -> bool {
-        if let Goal::PastEnd { ino, offset } = self.goal {
-            if cx.state.slots.has_read_before(ino, offset) {
+        if let (Goal::PastEnd { ino, offset }, Step::AwaitsReads(last)) = (self.goal, self.step) {
+            // Later reads do not count, or a busy file would hold the reply for ever.
+            if cx.state.slots.has_read_before(ino, offset, last) {
                 return true;
             }
             cx.pages.note_short_read(ino, offset);

@@ -250,7 +250,7 @@ impl Replies<'_> {
             return false;
         };
         let must_wait = matches!(&answer.result, Ok(Value::Bytes(bytes)) if bytes.is_empty())
-            && self.state.slots.has_read_before(ino, offset);
+            && self.state.slots.has_read_before(ino, offset, self.state.slots.last_unanswered());
         if must_wait {
             let goal = Goal::PastEnd { ino, offset };
             self.refreshes.begin(ChangeNumber(answer.id), goal, self.state);

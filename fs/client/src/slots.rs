@@ -324,9 +324,9 @@ impl Slots {
         slots.filter(|slot| slot.is_parked()).map(|slot| &slot.request.value)
     }
 
-    /// Whether a read of a file that begins before `end` is unanswered.
-    pub(crate) fn has_read_before(&self, file: Ino, end: u64) -> bool {
-        self.unanswered().any(|request| match request.operation {
+    /// Whether a read of a file that begins before `end` is unanswered, in a slot up to `last`.
+    pub(crate) fn has_read_before(&self, file: Ino, end: u64, last: ChangeNumber) -> bool {
+        self.unanswered_up_to(last).any(|request| match request.operation {
             Operation::Query(Query::Read { ino, offset, .. }) => ino == file && offset < end,
             _ => false,
         })

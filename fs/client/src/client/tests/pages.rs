@@ -509,6 +509,11 @@ fn a_read_behind_the_end_gets_its_reply_after_the_read_that_meets_the_end() {
     scene.client.take_message(ToMount::Answer(empty), Moment::now());
     assert_eq!(scene.client.kernel.replies.get(&calls[1]), None);
 
+    // It does not wait for a read that begins later.
+    let query = Query::Read { ino: FILE, offset: 0, length: 1 };
+    scene.client.call(Call::Query { handle: Some(scene.handle), query });
+    scene.client.outbox.pop();
+
     scene.serve();
     assert_eq!(scene.client.kernel.replies[&calls[1]], Ok(Reply::Bytes("".into())));
 }
