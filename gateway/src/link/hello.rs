@@ -147,7 +147,7 @@ pub(super) async fn greet(
     if let Some(alias) = alias {
         alias.translate(&mut accepted);
     }
-    if let Some(volume) = written_alone(&membership, &hello, accepted.identity) {
+    if let Some(volume) = written(&membership, &hello, accepted.identity) {
         links.last_writers.record(&volume, hello.instance);
     }
     if !send_with(stream, &Welcome::Accepted(accepted), lent.and_then(Lent::into_loan)).await {
@@ -174,13 +174,12 @@ pub(super) fn peer_of(stream: &UnixStream, instance: InstanceId, arrival: Arriva
     }
 }
 
-/// If the link expects to be the only writer, the identities of its volume: the one that nebd
-/// knows, and that of the session.
-fn written_alone(membership: &Membership, hello: &Hello, known: Identity) -> Option<[Identity; 2]> {
+/// If the link may write, the identities of its volume: the one that nebd knows, and that of the
+/// session.
+fn written(membership: &Membership, hello: &Hello, known: Identity) -> Option<[Identity; 2]> {
     let engine = &membership.session.engine;
-    let is_alone = !hello.read_only && hello.features & FEATURE_SHARED == 0;
     let traits = engine.traits();
-    (is_alone && !traits.read_only && !engine.waits()).then_some([known, traits.identity])
+    (!hello.read_only && !traits.read_only && !engine.waits()).then_some([known, traits.identity])
 }
 
 /// Refuses a restarted nebd if another export of this host has written its volume meanwhile.
@@ -189,11 +188,12 @@ fn ensure_last_writer(
     hello: &Hello,
     links: &Links,
 ) -> Result<(), OpenError> {
-    // An export that has only waited so far was never the last writer.
+    // An export that has only waited so far was never the last writer, and a shared one expects
+    // other writers.
     if Arrival::of(hello) == Arrival::Restarted
-        && hello.features & FEATURE_WAITS == 0
+        && hello.features & (FEATURE_WAITS | FEATURE_SHARED) == 0
         && let Some(known) = hello.identity
-        && let Some(volume) = written_alone(membership, hello, known)
+        && let Some(volume) = written(membership, hello, known)
     {
         return links.last_writers.ensure_last(&hello.volume, &volume, hello.instance);
     }

@@ -29,6 +29,11 @@ impl LastWriters {
         Self(Mutex::new(Some(file)))
     }
 
+    #[cfg(test)]
+    pub(super) fn move_to(&self, file: PathBuf) {
+        *self.0.lock() = Some(file);
+    }
+
     /// Checks that no other export has begun to write the volume after that of this link.
     pub(super) fn ensure_last(
         &self,

@@ -170,3 +170,28 @@ async fn a_restarted_nebd_waits_for_its_predecessor_and_yields_to_another_export
         assert!(matches!(&welcome, Welcome::Refused(it) if it.refusal == wanted), "{welcome:?}");
     }
 }
+
+#[tokio::test]
+async fn a_restarted_nebd_yields_to_a_shared_export_that_has_come_meanwhile() {
+    let bench = Bench::new(16, Duration::from_secs(60));
+    let dir = tempfile::tempdir().expect("temporary directory");
+    bench.links.last_writers.move_to(dir.path().join("writers"));
+
+    let steps = [
+        (1, Mode::Open, 0, true),
+        (1, RESUME, 0, true),
+        (2, Mode::Open, FEATURE_SHARED, true),
+        (3, Mode::Open, FEATURE_SHARED, true),
+        (2, RESUME, FEATURE_SHARED, true),
+        (1, RESUME, 0, false),
+    ];
+    for (instance, (export, mode, shared, fits)) in (100..).zip(steps) {
+        let plain = plain_hello("volume", instance, mode);
+        let instance = plain.instance.of_export(export);
+        let hello = Hello { features: FEATURE_FIRST_LINK | shared, instance, ..plain };
+        match Nebd::saying(bench.links.connect(), &hello).await.1 {
+            Welcome::Accepted(_) => assert!(fits, "{hello:?}"),
+            Welcome::Refused(it) => assert!(!fits && it.text.contains("another export"), "{it:?}"),
+        }
+    }
+}
