@@ -19,7 +19,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use spline_raft::{LogCommand, LogPosition, Role};
 use spline_types::coding::{CodingOrders, DATA_FRAGMENTS, SHARDS, ShardId, ShardInventory};
 use spline_types::ordered::set_of;
-use spline_types::{ChunkId, VolumeId};
+use spline_types::{ChunkId, Level, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,16 +72,29 @@ impl Copyset {
         self.group.visit_commands_from(first, replay).await.context("the log cannot be read")?;
         outcome?;
 
-        let listings = try_join_all(shards.iter().map(|shard| self.list_shard(*shard))).await?;
-        let listings = Listings::from_iter(shards.iter().copied().zip(listings));
-        let inventory = named.compare_with(&listings);
+        let listings = self.list_shards(shards, ShardOp::List).await?;
+        let damaged = if self.shared.level() >= Level::BLOCK_REPAIR {
+            self.list_shards(shards, ShardOp::ListDamaged).await?
+        } else {
+            Listings::new()
+        };
+        let inventory = named.compare_with(&listings, &damaged);
         Ok(TakenInventory { inventory, log_end: status.last_log, at: Instant::now() })
     }
 
-    async fn list_shard(&self, shard: ShardId) -> anyhow::Result<BTreeSet<FragmentId>> {
+    async fn list_shards(&self, shards: &[ShardId], op: ShardOp) -> anyhow::Result<Listings> {
+        let lists = try_join_all(shards.iter().map(|it| self.list_shard(*it, op.clone()))).await?;
+        Ok(shards.iter().copied().zip(lists).collect())
+    }
+
+    async fn list_shard(
+        &self,
+        shard: ShardId,
+        op: ShardOp,
+    ) -> anyhow::Result<BTreeSet<FragmentId>> {
         let client = &self.server.shards;
         let copyset = self.shared.copyset;
-        match client.call(Traffic::Listing, copyset, shard, ShardOp::List, Bytes::new()).await {
+        match client.call(Traffic::Listing, copyset, shard, op, Bytes::new()).await {
             Ok(answer) => Ok(set_of(decode_fragments(&answer).context("a list is malformed")?)),
             Err(MISSING) => Ok(BTreeSet::new()),
             Err(fault) => anyhow::bail!("shard {shard} cannot be listed: {fault}"),
@@ -196,22 +209,30 @@ impl NamedStripes {
         }
     }
 
-    fn compare_with(&self, listings: &Listings) -> ShardInventory {
+    /// `damaged` has the fragments in which their shards know of bad blocks.
+    fn compare_with(&self, listings: &Listings, damaged: &Listings) -> ShardInventory {
         let table = self.coding.table();
         let best = table.shards.map(|own| self.best_shards(own, listings));
-        let can_be_read = |stripe: &StripeId| {
+        let count_in = |listings: &Listings, stripe: StripeId| {
             let shards = best.iter().flatten().enumerate();
-            let holders = shards.filter(|(at, shard)| has(listings, **shard, *at, *stripe));
-            holders.count() >= DATA_FRAGMENTS
+            shards.filter(|(at, shard)| has(listings, **shard, *at, stripe)).count()
+        };
+        let has_enough = |stripe: &StripeId| count_in(listings, *stripe) >= DATA_FRAGMENTS;
+        let has_enough_sound = |stripe: &StripeId| {
+            count_in(listings, *stripe) >= DATA_FRAGMENTS + count_in(damaged, *stripe)
         };
 
         let mut lost = BTreeSet::new();
         let mut doubted = BTreeSet::new();
         for (chunk, known) in &self.chunks {
-            if known.stripes.iter().all(can_be_read) {
+            if known.stripes.iter().all(has_enough_sound) {
                 continue;
             }
-            if known.has_changed || self.changed_volumes.contains(&chunk.volume) {
+            // Bad blocks may lie in different codewords, or where no map names them.
+            if known.stripes.iter().all(has_enough)
+                || known.has_changed
+                || self.changed_volumes.contains(&chunk.volume)
+            {
                 doubted.insert(chunk.volume);
             } else {
                 lost.insert(chunk.volume);
@@ -260,7 +281,9 @@ mod tests {
     use super::*;
     use crate::state_machine::fence::coding::PendingStripe;
     use spline_types::coding::ShardTable;
-    use spline_types::{ChunkIndex, ChunkserverId, Era, Level};
+    use spline_types::{ChunkIndex, ChunkserverId, Era};
+
+    const NO_DAMAGE: Listings = Listings::new();
 
     fn shard(disk: u32, number: u32) -> ShardId {
         ShardId { chunkserver: ChunkserverId::new(disk), number }
@@ -302,24 +325,32 @@ mod tests {
     #[test]
     fn a_shard_that_the_replica_never_heard_of_saves_the_stripes_that_it_has() {
         let mut listings = first_shards(3, &[1, 2]);
-        assert_eq!(raw(&replica().compare_with(&listings).lost), [1, 2]);
+        assert_eq!(raw(&replica().compare_with(&listings, &NO_DAMAGE).lost), [1, 2]);
 
         listings.insert(shard(7, 2), fragments(4, &[1]));
-        let inventory = replica().compare_with(&listings);
+        let inventory = replica().compare_with(&listings, &NO_DAMAGE);
         assert_eq!(inventory.best.map(|best| best[4]), Some(shard(7, 2)));
         assert_eq!(raw(&inventory.lost), [2]);
 
         listings.insert(shard(8, 3), fragments(4, &[1, 2]));
-        let inventory = replica().compare_with(&listings);
+        let inventory = replica().compare_with(&listings, &NO_DAMAGE);
         assert_eq!(inventory.best.map(|best| best[4]), Some(shard(8, 3)));
         assert!(inventory.lost.is_empty() && inventory.doubted.is_empty());
     }
 
     #[test]
     fn a_stripe_that_was_deleted_without_the_replica_is_lost() {
-        let inventory = replica().compare_with(&first_shards(6, &[2]));
+        let inventory = replica().compare_with(&first_shards(6, &[2]), &NO_DAMAGE);
         assert_eq!(inventory.best, inventory.table.shards);
         assert_eq!(raw(&inventory.lost), [1]);
+    }
+
+    #[test]
+    fn a_stripe_with_fewer_than_four_sound_fragments_is_in_doubt() {
+        let damaged = first_shards(1, &[2]);
+        let inventory = replica().compare_with(&first_shards(4, &[1, 2]), &damaged);
+        assert_eq!((raw(&inventory.lost), raw(&inventory.doubted)), (vec![], vec![2]));
+        assert!(replica().compare_with(&first_shards(5, &[1, 2]), &damaged).doubted.is_empty());
     }
 
     #[test]
@@ -335,11 +366,14 @@ mod tests {
             named
         };
 
-        let inventory = recoded(false).compare_with(&first_shards(4, &[2, 3]));
+        let inventory = recoded(false).compare_with(&first_shards(4, &[2, 3]), &NO_DAMAGE);
         assert!(inventory.lost.is_empty() && inventory.doubted.is_empty());
-        assert_eq!(raw(&recoded(false).compare_with(&first_shards(4, &[1, 2])).lost), [1]);
+        assert_eq!(
+            raw(&recoded(false).compare_with(&first_shards(4, &[1, 2]), &NO_DAMAGE).lost),
+            [1]
+        );
 
-        let inventory = recoded(true).compare_with(&first_shards(4, &[2, 3]));
+        let inventory = recoded(true).compare_with(&first_shards(4, &[2, 3]), &NO_DAMAGE);
         assert_eq!((raw(&inventory.lost), raw(&inventory.doubted)), (vec![], vec![1]));
     }
 }
