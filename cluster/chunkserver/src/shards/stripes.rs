@@ -58,6 +58,19 @@ pub struct Loaded {
     pub silent: Positions,
 }
 
+impl Loaded {
+    /// Whether a read may return wrong data, because a wrong block matches its checksum.
+    pub fn has_wrong_block(&self) -> bool {
+        let is_wrong = |(right, answer): (&Bytes, &Option<Result<MarkedBlocks, Fault>>)| {
+            let Some(Ok(found)) = answer else { return false };
+            let pairs = found.data.chunks(BLOCK).zip(right.chunks(BLOCK));
+            pairs.enumerate().any(|(at, (block, right))| found.is_sound(at) && block != right)
+        };
+        self.decoded.has_wrong_block()
+            || self.decoded.data().iter().zip(&self.answers).any(is_wrong)
+    }
+}
+
 /// What a check of a stripe has found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checked {
@@ -69,6 +82,8 @@ pub struct Checked {
     pub silent: Positions,
     /// The shards that still lack their fragment, although some of it can be decoded.
     pub lacking: Positions,
+    /// The shards that have answered, and of whose fragments some blocks cannot be decoded.
+    pub unrepairable: Positions,
     /// What cannot be decoded without the silent shards. `None` if the data matches its hash.
     pub loss: Option<Box<Loss>>,
     /// As [`Decoded::has_wrong_block`].
@@ -338,6 +353,7 @@ impl Stripes<'_> {
             repaired: 0,
             silent,
             lacking: Positions::default(),
+            unrepairable: Positions::default(),
             loss: (!is_verified).then(|| Box::new(decoded.loss(stripe.rows))),
             has_wrong_block: decoded.has_wrong_block(),
             refusal: None,
@@ -351,6 +367,7 @@ impl Stripes<'_> {
                 Some(Err(fault)) if is_final(*fault) => None,
                 _ => continue,
             };
+            checked.unrepairable[position] = !right.is_whole();
             // The slots of a fragment that is replaced become free.
             let demand = if found.is_some() { Demand::Recoding } else { Demand::Fragment };
 

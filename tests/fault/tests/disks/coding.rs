@@ -258,9 +258,12 @@ fn a_silent_shard_is_not_replaced_while_a_block_needs_it() -> anyhow::Result<()>
     let (silent, fragment) = data_holder(&sh.0, &model)?;
     [1, 2].iter().try_for_each(|next| rot(&sh.0, &model, (fragment + next) % 4 * PART))?;
 
+    let id = sh.0.chunkserver_id(silent)?;
     sh.0.chunkservers[silent].kill9()?;
     sh.0.add_chunkserver_in(7, "")?;
     sh.until("cluster status", |it| it["warnings"].to_string().contains("is not replaced"))?;
+    wait_for_warning(&sh.0, "last_shards")?;
+    sh.refuses(&format!("cluster rm {id} --lost"), 1, "fewer than four shards")?;
     sh.0.chunkservers[silent].start()?;
     wait_until_healthy(&sh.0)?;
     model.ensure_in(&sh.0, "vm")

@@ -468,7 +468,7 @@ impl Work {
         let is_moving = moves.needed().is_none()
             && leader.order.change.is_some_and(|it| it.version > leader.table().version);
         has_more |= coding.run(new_stripes.advance(leader, cold, is_moving, sweeper).boxed()).await;
-        has_more |= filling_back.run(filling.advance(leader, &sweeper.losses).boxed()).await;
+        has_more |= filling_back.run(filling.advance(leader, sweeper).boxed()).await;
 
         // The status tells of a shard that is down by itself.
         let is_explained = |why: &Failure| why.is_silence() && leader.order.is_paused;

@@ -191,6 +191,7 @@ async fn a_lost_codeword_costs_only_its_blocks() {
         assert!(bench.reads(&[192..193, 194..208]).await, "a block between runs is not needed");
 
         let checked = bench.check().await;
+        assert_eq!(checked.unrepairable, [true, true, false, false, false, true]);
         assert_eq!(Vec::from_iter(checked.loss.expect("has one").lost.iter()), [193, 209]);
         assert_eq!(bench.unreadable().await, [193, 209]);
         if level < Level::BLOCK_REPAIR {
@@ -204,6 +205,31 @@ async fn a_lost_codeword_costs_only_its_blocks() {
         bench.delete(4).await;
         assert_eq!(bench.unreadable().await, [193, 209]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_load_finds_a_wrong_block_that_matches_its_checksum() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let bench = Bench::with_stripe(dir.path(), Level::CODING).await;
+    let has_wrong_block = async || {
+        let loaded = bench.stripes().load(&bench.stripe, KnownFaults::default()).await;
+        loaded.expect("loads").has_wrong_block()
+    };
+    bench.change_byte(0, 3);
+    assert!(!has_wrong_block().await, "a read decodes a bad block");
+
+    let mut wrong = bench.fragments[2].data.to_vec();
+    wrong[BLOCK] ^= 1;
+    let wrong = MarkedBlocks::sound(wrong.into());
+    bench.put(2, &wrong).await;
+    assert!(has_wrong_block().await);
+    assert_eq!(bench.check().await.repaired, 2);
+    assert!(!has_wrong_block().await);
+
+    bench.put(2, &wrong).await;
+    bench.delete(4).await;
+    bench.delete(5).await;
+    assert!(has_wrong_block().await, "the hash shows it without parity too");
 }
 
 #[tokio::test(flavor = "multi_thread")]

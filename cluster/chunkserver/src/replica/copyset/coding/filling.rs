@@ -4,15 +4,20 @@
 //!
 //! It takes space as any work in the background does (`background_never_fills`).
 
-use super::losses::Losses;
+use super::listing::fragment_bytes;
+use super::sweep::Sweeper;
 use super::{Failure, Leader, SLICE};
 use crate::shards::client::Traffic;
+use crate::shards::stripes::StripeError;
 use crate::store::MapId;
 use crate::store::chunk_map::PART_BLOCKS;
-use crate::store::stripe::{BlockSet, Coded, parts_of_row};
+use crate::store::stripe::{BlockSet, Coded, Stripe, parts_of_row};
+use spline_types::coding::DATA_FRAGMENTS;
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use spline_types::space::SpacePriority;
-use spline_types::{ChunkCommand, ChunkId, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, View};
+use spline_types::{
+    ChunkCommand, ChunkId, ChunkOp, ChunkRange, Epoch, Fault, FenceTag, Seq, Unavailable, View,
+};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,9 +38,10 @@ impl Filling {
     pub(super) async fn advance(
         &mut self,
         leader: Leader<'_>,
-        losses: &Losses,
+        sweeper: &Sweeper,
     ) -> Result<bool, Failure> {
         let Leader { copyset, orders, order, .. } = leader;
+        let losses = &sweeper.losses;
         if leader.table().shards.is_none() {
             return Ok(false);
         }
@@ -57,15 +63,16 @@ impl Filling {
         while let Some(chunk) = self.due.pop() {
             let Some(coded) = living_coded(leader, chunk) else { continue };
             let wanted = match losses.get(coded.stripe.id) {
+                Some(known) if known.has_wrong_block => continue,
                 _ if is_off(chunk) => coded.blocks.difference(losses.lost_in(coded.stripe.id)),
                 Some(known) => known.loss.exposed.clone(),
                 None => continue,
             };
-            if let Err(why) = fill_blocks(leader, chunk, &wanted).await {
+            if let Err(why) = fill_blocks(leader, chunk, &wanted, sweeper).await {
                 self.failure = Some(why);
                 self.searched_at = None;
             }
-            if begun.elapsed() > SLICE {
+            if begun.elapsed() > SLICE && !self.due.is_empty() {
                 return Ok(true);
             }
         }
@@ -82,7 +89,9 @@ pub(super) async fn fill_blocks(
     leader: Leader<'_>,
     chunk: ChunkId,
     wanted: &BlockSet,
+    sweeper: &Sweeper,
 ) -> Result<(), Failure> {
+    let mut is_verified = false;
     for parts in wanted.rows().iter().map(parts_of_row) {
         let Some(coded) = living_coded(leader, chunk) else { break };
         let due = coded.blocks.intersection(wanted);
@@ -90,8 +99,15 @@ pub(super) async fn fill_blocks(
         let runs = Vec::from_iter(due.runs(row));
         let Some((first, last)) = runs.first().zip(runs.last()) else { continue };
 
-        // One entry takes the whole row if it can. After a lost block, smaller pieces are tried.
         let span = first.start..last.end;
+        if !is_verified {
+            // A pool without room must not read its stripes again and again.
+            drop(reserve(leader, chunk, span.clone()).map_err(Failure::Replicas)?);
+            Box::pin(ensure_right(leader, &coded.stripe, sweeper)).await?;
+            is_verified = true;
+        }
+
+        // One entry takes the whole row if it can. After a lost block, smaller pieces are tried.
         let has_others = span.clone().any(|block| coded.blocks.has(block) && !due.has(block));
         let mut pending = if has_others { runs } else { vec![span] };
         while let Some(blocks) = pending.pop() {
@@ -110,12 +126,26 @@ pub(super) async fn fill_blocks(
     Ok(())
 }
 
-async fn fill_range(
+/// Compares a stripe with its hash. A wrong block that matches its checksum can be repaired while
+/// it is in the stripe, but not after all replicas have got it (`repair_never_loses`).
+async fn ensure_right(
     leader: Leader<'_>,
-    chunk: ChunkId,
-    coded: &Coded,
-    blocks: Range<u32>,
-) -> Result<(), Fault> {
+    stripe: &Stripe,
+    sweeper: &Sweeper,
+) -> Result<(), Failure> {
+    let stripes = leader.stripes().ok_or(StripeError::Unreachable)?;
+    let away = Fault::Unavailable(Unavailable::Unreachable);
+    let known = std::array::from_fn(|at| (sweeper.silent[at] || stripes.lost[at]).then_some(away));
+    let load = async { stripes.load(stripe, known).await.map(|it| it.has_wrong_block()) };
+    if leader.paced(fragment_bytes(stripe) * DATA_FRAGMENTS, load).await? {
+        leader.copyset.suspect(stripe.id);
+        return Err(StripeError::Damaged.into());
+    }
+    Ok(())
+}
+
+/// Takes the room for blocks of a chunk, until the result is dropped.
+fn reserve(leader: Leader<'_>, chunk: ChunkId, blocks: Range<u32>) -> Result<impl Send, Fault> {
     let copyset = leader.copyset;
     let bytes = blocks.len() as u32 * CHUNK_BLOCK_BYTES;
     let range = ChunkRange::new(blocks.start * CHUNK_BLOCK_BYTES, bytes).ok_or(Fault::Internal)?;
@@ -127,12 +157,21 @@ async fn fill_range(
         fence: FenceTag { epoch: Epoch::default(), seq: Seq::default(), floor: Seq::default() },
         view: View::PLAIN,
     };
+    copyset.admit(&write, bytes as usize, SpacePriority::Background)
+}
 
+async fn fill_range(
+    leader: Leader<'_>,
+    chunk: ChunkId,
+    coded: &Coded,
+    blocks: Range<u32>,
+) -> Result<(), Fault> {
+    let bytes = blocks.len() * CHUNK_BLOCK_BYTES as usize;
     // A refusal must not count against the pace of rebuilds.
-    let room = copyset.admit(&write, bytes as usize, SpacePriority::Background)?;
+    let room = reserve(leader, chunk, blocks.clone())?;
     let fill = async move {
         let _room = room;
-        copyset.fill(Traffic::Background, chunk, coded, blocks).await
+        leader.copyset.fill(Traffic::Background, chunk, coded, blocks).await
     };
-    leader.paced(bytes as usize, fill).await
+    leader.paced(bytes, fill).await
 }

@@ -31,7 +31,8 @@ pub(super) struct StripeLoss {
     pub(super) has_wrong_block: bool,
     /// The shards that have not answered the last check.
     pub(super) silent: Positions,
-    /// The shards that lack a fragment of which something could be decoded.
+    /// The shards that lack a fragment of which something could be decoded, or blocks for which a
+    /// silent shard is needed.
     pub(super) lacking: Positions,
     /// `None` if the shards may have changed since.
     pub(super) checked_at: Option<Instant>,

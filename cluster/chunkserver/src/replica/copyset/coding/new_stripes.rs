@@ -163,14 +163,15 @@ impl NewStripes {
         let store = &leader.copyset.shared.store;
         let sparse = sparse_rows(leader, rule, chunk, &sweeper.losses);
         if let Some(old) = store.coded_of(chunk).filter(|_| sparse.count() > 0) {
-            match fill_blocks(leader, chunk, &BlockSet::of_rows(sparse)).await {
-                // The rows stay coded until the replicas have room.
-                Err(Failure::Replicas(Fault::NoSpace)) => {
+            match fill_blocks(leader, chunk, &BlockSet::of_rows(sparse), sweeper).await {
+                // The rows stay coded until the replicas have room, and the stripe is right.
+                Err(Failure::Replicas(Fault::NoSpace) | Failure::Stripe(StripeError::Damaged)) => {
                     self.skipped.insert(chunk, Instant::now());
                 }
                 filled => filled?,
             }
-            if !store.has_stripe(chunk) {
+            // The maps must be of one moment: a write may just move blocks into a snapshot's map.
+            if store.coded_of(chunk).is_none() {
                 sweeper.garbage.add(old.stripe.id, leader.begun());
                 sweeper.collect(leader).await;
             }

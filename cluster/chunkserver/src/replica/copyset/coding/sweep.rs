@@ -12,6 +12,7 @@ use crate::shards::decoding::Loss;
 use crate::shards::stripes::{Positions, StripeError, Stripes};
 use crate::store::stripe::StripeId;
 use rand::seq::SliceRandom;
+use spline_types::ChunkId;
 use spline_types::coding::{DATA_FRAGMENTS, SHARDS};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,6 +48,8 @@ struct DueStripe {
 pub(super) struct Sweeper {
     pub(super) garbage: Garbage,
     pub(super) losses: Losses,
+    /// The shards that have not answered the last sweep.
+    pub(super) silent: Positions,
     /// When the last sweep has ended; `None` if it has left stripes, or a volume was deleted since.
     ended_at: Option<Instant>,
     shards_seen: Option<ShardsSeen>,
@@ -99,6 +102,7 @@ impl Sweeper {
         let named = leader.named_stripes().await?;
         // The store counts later, and would miss a stripe that comes and goes before it does.
         self.stripes_seen = named.len() as u64;
+        self.silent = listing.silent;
         self.has_changes = listing.silent.contains(&true);
         self.garbage.add_listed(leader, &listing, |id| named.contains_key(&id));
         tracing::debug!(
@@ -259,6 +263,12 @@ impl Sweeper {
             found.has_wrong_block = checked.has_wrong_block;
             found.silent = checked.silent;
             found.lacking = checked.lacking;
+            // A silent shard may have the only copy of what the others lack. They are incomplete
+            // then, so the metadata server refuses to give it up or to erase it.
+            if checked.silent.contains(&true) && self.has_new_loss(leader, chunk, &found.loss) {
+                found.lacking =
+                    std::array::from_fn(|at| checked.lacking[at] || checked.unrepairable[at]);
+            }
             found.checked_at = checked.refusal.is_none().then(Instant::now);
             self.losses.set_checked(stripe.id, found);
         } else {
@@ -268,6 +278,14 @@ impl Sweeper {
         let is_answered = checked.silent == listing.silent;
         self.has_changes |= !is_answered;
         checked.refusal.map_or(Ok(is_answered), |(shard, fault)| Err(Failure::Shard(shard, fault)))
+    }
+
+    /// Whether a chunk's maps name blocks of a `loss` that are not known to be lost for certain.
+    fn has_new_loss(&self, leader: Leader<'_>, chunk: ChunkId, loss: &Loss) -> bool {
+        leader.copyset.shared.store.coded_of(chunk).is_some_and(|named| {
+            let lost = named.blocks.intersection(&loss.lost);
+            !self.losses.lost_in(named.stripe.id).has_all(&lost)
+        })
     }
 
     /// Puts the findings into the next report, while some stripes are still `due` or `waiting`.
