@@ -10,7 +10,7 @@ use crate::state_machine::command::{
 };
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::fence::eras::LivingSnapshots;
-use crate::store::checksum::DAMAGED;
+use crate::store::checksum::UNDECIDED;
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, NewStripe, PartsInSlots, Steps};
 use crate::store::stripe::StripeId;
@@ -216,7 +216,7 @@ impl CopysetMachine {
                 };
                 patiently(shared, Work::Entry, || shared.store.disk().io.retry(expect)).await?;
 
-                let has_majority = sum != DAMAGED;
+                let has_majority = sum != UNDECIDED;
                 shared.metrics.outvoted.inc_by(has_majority.into());
                 tracing::error!(
                     copyset = %shared.copyset,

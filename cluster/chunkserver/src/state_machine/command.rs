@@ -133,8 +133,8 @@ pub struct Verdict {
     pub node: NodeId,
     /// The block.
     pub block: u32,
-    /// The checksum of the majority's bytes, or the mark for damage if there is no majority. `None`
-    /// if the replica knows of its damage, and is only to repair it.
+    /// The checksum of the majority's bytes, or the mark for an undecided block. `None` if the
+    /// replica knows of its damage, and is only to repair it.
     pub sum: Option<u32>,
 }
 

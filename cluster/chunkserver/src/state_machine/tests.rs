@@ -594,6 +594,33 @@ async fn a_transfer_keeps_a_sound_block_of_the_receiver_but_no_older_version() {
     }
 }
 
+/// The sender's disk has lost a write with its checksum while the receiver was away.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_does_not_take_equal_bytes_for_right_after_a_vote_without_a_majority() {
+    use std::os::unix::fs::FileExt;
+    let id = chunk(1, 0);
+    let entry = |index: u64| {
+        let command = Command::Chunk(write_at(id, 0, 4096));
+        [(at(index), command.encode(vec![index as u8; 4096].into(), Level::SEEDED_CHECKSUMS))]
+    };
+    let [mut from, mut to] = [Replica::new(), Replica::new()];
+    for replica in [&mut from, &mut to] {
+        replica.machine.apply(&entry(1)).await.expect("applies");
+    }
+    from.machine.apply(&entry(2)).await.expect("applies");
+    from.checkpoint(2).await;
+
+    let (slab, at) = location_of(&from, id);
+    let file = std::fs::File::options().write(true).open(slab).expect("opens");
+    file.write_all_at(&[1; 4096], at).expect("writes");
+    let sent = from.shared.store.get(id).expect("exists");
+    sent.expect_sum(0, crate::store::checksum::UNDECIDED).expect("marks");
+
+    copy(&from, &mut to, usize::MAX).await;
+    to.machine.installed(from.machine.checkpoint()).await.expect("is installed");
+    assert!(to.try_read(id, 0, 4096).is_err(), "it serves an older version");
+}
+
 /// The runtime has a single thread. A write that blocked it would stop everything else.
 #[tokio::test]
 async fn a_write_that_is_held_up_holds_up_nobody_else() {

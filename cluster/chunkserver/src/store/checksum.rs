@@ -25,6 +25,11 @@ pub static ZERO_BLOCK: [u8; CHUNK_BLOCK_BYTES as usize] = [0; CHUNK_BLOCK_BYTES 
 /// The checksum of a block whose content is known to be damaged. No data matches it.
 pub const DAMAGED: u32 = 1;
 
+/// The checksum of a block in which replicas differ without a majority. Its bytes may be an older
+/// version, so it is not [`DAMAGED`], which may also mean that only the checksum is lost. It counts
+/// as any checksum that its block does not match.
+pub const UNDECIDED: u32 = u32::MAX;
+
 /// What is added to a checksum that would be 0, which stands for "not allocated", or [`DAMAGED`].
 const RESERVED_SHIFT: u32 = 2;
 

@@ -11,7 +11,7 @@ use crate::replica::copyset::Copyset;
 use crate::replica::repair::{self, Progress, RepairFailure};
 use crate::replica::server_state::ServerState;
 use crate::state_machine::command::{Command, Verdict, encode_verdicts};
-use crate::store::checksum::{BlockId, DAMAGED, SumKind, ZERO_BLOCK};
+use crate::store::checksum::{BlockId, SumKind, UNDECIDED, ZERO_BLOCK};
 use crate::store::chunk_map::PART_BLOCKS;
 use crate::store::{MapId, StoreError};
 use bytes::Bytes;
@@ -87,7 +87,7 @@ pub(super) async fn settle(
                     None => {
                         let is_own = |it: &&Verdict| it.node == node && it.block == block;
                         is_repairing |=
-                            logged.iter().rfind(is_own).is_some_and(|it| it.sum != Some(DAMAGED));
+                            logged.iter().rfind(is_own).is_some_and(|it| it.sum != Some(UNDECIDED));
                     }
                     Some(bytes) if found.iter().any(|verdict| verdict.node == node) => {
                         losers.push((file_name(map, block, node), bytes));
@@ -115,7 +115,7 @@ pub(super) async fn settle(
             }
 
             if shared.is_unchanged(map, blocks.start, since) {
-                let failed = verdicts.iter().filter(|verdict| verdict.sum == Some(DAMAGED));
+                let failed = verdicts.iter().filter(|verdict| verdict.sum == Some(UNDECIDED));
                 outcome.undecided += BTreeSet::from_iter(failed.map(|it| it.block)).len() as u64;
                 logged.extend(verdicts);
             }
@@ -143,7 +143,7 @@ fn judge(
     let majority = sound().find(|bytes| votes(bytes) > voters / 2);
     let awaits_repair = majority.is_none() && is_patient && sound().count() < ballots.len();
     let id = BlockId::of_chunk(map.chunk, block);
-    let sum = majority.map_or(DAMAGED, |bytes| id.sum(SumKind::Seeded, bytes));
+    let sum = majority.map_or(UNDECIDED, |bytes| id.sum(SumKind::Seeded, bytes));
 
     let verdict = |Ballot { node, bytes }: &Ballot| match bytes {
         None if awaits_repair => Some(Verdict { node: *node, block, sum: None }),
@@ -247,7 +247,7 @@ mod tests {
         let right = Some(BlockId::of_chunk(CHUNK, 7).sum(SumKind::Seeded, &[5; 4096]));
         assert_eq!(verdicts(&[6, 5, 5], 3, true), [(1, right)]);
         assert_eq!(verdicts(&[5, 6, 5, 0, 5], 5, true), [(2, right)]);
-        assert_eq!(verdicts(&[5, 6, 5], 5, true), [1, 2, 3].map(|node| (node, Some(DAMAGED))));
+        assert_eq!(verdicts(&[5, 6, 5], 5, true), [1, 2, 3].map(|node| (node, Some(UNDECIDED))));
     }
 
     #[test]
@@ -259,6 +259,6 @@ mod tests {
     #[test]
     fn a_damaged_copy_may_decide_before_a_block_is_given_up() {
         assert_eq!(verdicts(&[5, 6, 0], 3, true), [(3, None)]);
-        assert_eq!(verdicts(&[5, 6, 0], 3, false), [(1, Some(DAMAGED)), (2, Some(DAMAGED))]);
+        assert_eq!(verdicts(&[5, 6, 0], 3, false), [(1, Some(UNDECIDED)), (2, Some(UNDECIDED))]);
     }
 }

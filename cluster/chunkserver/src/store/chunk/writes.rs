@@ -8,7 +8,7 @@
 use super::targets::{Target, base_after};
 use super::{BLOCK, Chunk, Proof, Rewrite, State, WriteMode, blocks_of};
 use crate::store::StoreError;
-use crate::store::checksum::{DAMAGED, SumKind, Sums, ZERO_BLOCK};
+use crate::store::checksum::{DAMAGED, SumKind, Sums, UNDECIDED, ZERO_BLOCK};
 use crate::store::chunk_map::{Location, PART_BLOCKS, Parts, Slot, part_of, parts_of, within};
 use crate::store::map_history::Moment;
 use crate::store::part_layout::{Layout, Placement};
@@ -350,7 +350,7 @@ impl Chunk {
         bytes[start..][..part.len()].copy_from_slice(part);
         let sum = |kind| self.block_id(block).sum(kind, &bytes);
         let verdict = match mismatch {
-            Some(kept) if kept == DAMAGED || !mode.is_replayed => {
+            Some(kept) if matches!(kept, DAMAGED | UNDECIDED) || !mode.is_replayed => {
                 let whole = start.div_ceil(SECTOR)..(start + part.len()) / SECTOR;
                 let sectors = whole.fold(rewritten, |sectors, sector| sectors | 1 << sector);
                 if sectors == u8::MAX {

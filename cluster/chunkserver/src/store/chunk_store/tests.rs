@@ -309,6 +309,18 @@ fn an_outvoted_block_or_hole_fails_until_it_has_the_bytes_of_the_majority() {
 }
 
 #[test]
+fn an_undecided_block_is_repaired_by_the_peers_that_have_kept_it() {
+    let bench = Bench::written(4096, 5);
+    let chunk = bench.chunk();
+    chunk.expect_sum(0, crate::store::checksum::UNDECIDED).expect("marks");
+    assert!(matches!(bench.read(0, 1), Err(StoreError::Corrupt { .. })));
+
+    chunk.watch(0);
+    assert!(wait(chunk.repair(0, &vec![6; 4096].into(), Proof::Peers)).expect("the disk works"));
+    assert_eq!(bench.read(0, 4096).expect("is sound"), [6; 4096]);
+}
+
+#[test]
 fn damage_in_a_shared_slot_stays_known_where_the_chunk_goes_on() {
     let bench = Bench::written(16_384, 5);
     bench.write_raw(1, 77, &[6]);
