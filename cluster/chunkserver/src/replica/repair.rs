@@ -79,13 +79,21 @@ const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 pub enum RepairFailure {
     /// No peer has the block, or the disk here has failed.
     NoSource,
-    /// A peer that may have it does not answer.
+    /// A peer that may have it does not answer, or this machine lacks something to store it.
     Unreachable,
     /// A peer may have it once one of the two has caught up with the other.
     NotYet,
 }
 
 impl RepairFailure {
+    /// A full disk must not make a block count as lost.
+    fn of(error: &StoreError) -> Self {
+        match error {
+            StoreError::Short(_) | StoreError::Busy => Self::Unreachable,
+            _ => Self::NoSource,
+        }
+    }
+
     /// What it means for a block of this map.
     fn state_in(self, map: MapId) -> BlockState {
         match self {
@@ -341,7 +349,7 @@ async fn repair_once(
             %error,
             "could not repair a damaged block"
         );
-        Err(RepairFailure::NoSource)
+        Err(RepairFailure::of(&error))
     })
 }
 
@@ -712,6 +720,7 @@ async fn call(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use spline_process::resource_shortage::Shortage;
 
     fn blocks(first: u32, bytes: &[u8]) -> PeerBlocks {
         PeerBlocks { first, bytes: bytes.iter().flat_map(|byte| [*byte; BLOCK]).collect() }
@@ -724,6 +733,15 @@ mod tests {
         assert!(one.agreed_around(10, &other) == blocks(9, &[2, 3]));
         assert!(one.agreed_around(11, &other).bytes.is_empty());
         assert!(one.agreed_around(10, &blocks(10, &[3])) == one);
+    }
+
+    #[test]
+    fn a_shortage_here_does_not_make_a_block_lost() {
+        let chunk = ChunkId { volume: VolumeId::new(1), index: ChunkIndex::new(2) };
+        for shortage in [Shortage::Space, Shortage::OpenFiles] {
+            let failure = RepairFailure::of(&StoreError::Short(shortage));
+            assert_eq!(failure.state_in(chunk.into()), BlockState::Unrepaired);
+        }
     }
 
     #[test]

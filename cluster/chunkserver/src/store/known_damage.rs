@@ -18,7 +18,7 @@ pub const KNOWN_BLOCKS_MAX: usize = 1 << 16;
 pub enum BlockState {
     /// It has yet to be repaired, if it is damaged at all.
     Suspected,
-    /// A peer that may have it does not answer.
+    /// A peer that may have it does not answer, or there is no room for it here.
     Unrepaired,
     /// No replica has it, but only snapshots need it.
     LostInSnapshots,
