@@ -28,7 +28,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Versions of the header.
@@ -97,6 +97,8 @@ pub struct Slab {
     /// How many of them are durable. Held during a sync, so that those who wait meanwhile share the
     /// next one.
     synced: Mutex<u64>,
+    /// Whether a process that was killed may have left writes that are not durable.
+    pub(super) may_have_old_writes: AtomicBool,
     /// For each slot, the number of its names.
     names: Box<[AtomicU16]>,
 }
@@ -171,6 +173,7 @@ impl Slab {
             file: ArcSwapOption::empty(),
             writes: AtomicU64::default(),
             synced: Mutex::default(),
+            may_have_old_writes: AtomicBool::new(true),
             names,
         }
     }

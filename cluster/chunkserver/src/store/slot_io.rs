@@ -45,6 +45,7 @@ use spline_disk::{AlignedBuffer, DiskQueue, FileRange, ReadList};
 use spline_types::limits::CHUNK_BLOCK_BYTES;
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use write_buffer::WriteBuffer;
@@ -77,6 +78,8 @@ pub enum Miss {
     Slots(u64),
     /// That this page of checksums is durable.
     Durable(Page),
+    /// That all is durable which an earlier process has written to the slab of this slot.
+    OldWrites(Slot),
 }
 
 /// A block as its slot has it, or will have it.
@@ -247,7 +250,29 @@ impl SlotIo {
             }
             Miss::Slots(count) => self.slabs.until_free(count).await,
             Miss::Durable(page) => self.persist(&[page].into()).await,
+            Miss::OldWrites(slot) => self.sync_old_writes(slot).await,
         }
+    }
+
+    /// Checks that no power cut can take back what an earlier process has written to a slot.
+    ///
+    /// # Errors
+    /// `Missed`, once for each slab.
+    pub fn ensure_old_writes_durable(&self, slot: Slot) -> Result<(), StoreError> {
+        match self.slabs.find(slot) {
+            Some(slab) if slab.may_have_old_writes.load(Ordering::Acquire) => {
+                Err(StoreError::Missed(Miss::OldWrites(slot)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn sync_old_writes(&self, slot: Slot) -> Result<(), StoreError> {
+        let Some(slab) = self.slabs.find(slot) else { return Ok(()) };
+        slab.note_write();
+        self.sync(slot).await?;
+        slab.may_have_old_writes.store(false, Ordering::Release);
+        Ok(())
     }
 
     /// Returns blocks of one slot from memory.

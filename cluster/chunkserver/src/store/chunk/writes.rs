@@ -319,6 +319,14 @@ impl Chunk {
     ) -> Result<MergedBlock, StoreError> {
         let block = offset / CHUNK_BLOCK_BYTES;
         debug_assert!(!state.map.has_coded(&(block..block + 1)), "a coded block is filled first");
+        // A replay merges into whatever version is there. If a power cut then took that version
+        // back, no later replay could match the checksum of the mixture.
+        if mode.is_replayed
+            && let Location::At(slot) = state.map.location(block)
+        {
+            self.io.ensure_old_writes_durable(slot)?;
+        }
+
         let mut bytes = ZERO_BLOCK.to_vec();
         let mut mismatch = None;
         let mut is_marked = false;

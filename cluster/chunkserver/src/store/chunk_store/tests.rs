@@ -4,13 +4,13 @@
 mod many_maps;
 
 use super::*;
-use crate::store::Slabs;
 use crate::store::checksum::{BlockId, SumKind};
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::Start;
 use crate::store::map_history::Moment;
 use crate::store::slab::SLOT_BYTES;
 use crate::store::slot_io::tests::{Running, wait};
+use crate::store::{Miss, Slabs};
 use prometheus_client::metrics::counter::Counter;
 use proptest::prelude::*;
 use spline_types::limits::CHUNK_PART_BYTES as PART;
@@ -370,6 +370,20 @@ fn a_write_in_which_the_process_died_is_no_damage() {
             "{flushed}"
         );
     }
+}
+
+#[test]
+fn a_replay_syncs_what_the_killed_process_has_written_before_it_merges() {
+    let mut bench = Bench::written(4096, 1);
+    let recorded = bench.checkpoint();
+    bench.crash(&recorded);
+
+    let merge = |mode| bench.store.write(id(), range(0, 512), &vec![2; 512].into(), mode);
+    let needs_sync = |mode| matches!(merge(mode), Err(StoreError::Missed(Miss::OldWrites(_))));
+    assert!(needs_sync(WriteMode::REPLAYED));
+    assert!(!needs_sync(WriteMode::FIRST));
+    apply(&bench.store, &Op::Write(0, 512, 2), WriteMode::REPLAYED);
+    assert!(!needs_sync(WriteMode::REPLAYED));
 }
 
 #[test]
