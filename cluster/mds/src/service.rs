@@ -140,8 +140,15 @@ impl Service {
 
     /// The leadership in which a request is served. If this server does not lead, the answer tells
     /// the caller of the others.
+    ///
+    /// `no_stale_read`: the request sees all that was acknowledged before it came, also by a newer
+    /// leader while this one was paused.
     async fn leadership(&self) -> Result<Arc<Leadership>, Status> {
-        self.leaderships.current().await.map_err(|refusal| match refusal.kind {
+        let confirmed = async {
+            self.leaderships.meta_log.confirm_leadership().await?;
+            self.leaderships.current().await
+        };
+        confirmed.await.map_err(|refusal| match refusal.kind {
             RefusalKind::Unavailable => metadata_leader::not_leader(
                 self.members.why_not_leading(),
                 &self.members.addresses(),

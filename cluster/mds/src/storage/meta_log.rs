@@ -82,6 +82,20 @@ impl MetaLog {
         }
     }
 
+    /// Returns once a majority has accepted this leader after the call. A lease does not prove that
+    /// if the clock has left out a pause.
+    ///
+    /// # Errors
+    /// `Unavailable` if it does not lead.
+    pub(crate) fn confirm_leadership(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async {
+            tokio::time::timeout(LEASE_LIMIT, self.group.confirm_leadership())
+                .await
+                .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+                .map_err(refuse)
+        })
+    }
+
     /// The tables.
     pub(crate) fn store(&self) -> Arc<Store> {
         Arc::clone(&self.store)

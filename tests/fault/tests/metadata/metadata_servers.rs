@@ -323,6 +323,23 @@ fn leader_frozen() -> anyhow::Result<()> {
     })
 }
 
+/// The leader still has its lease. After a pause of its clock, that would prove nothing.
+#[test]
+fn a_leader_answers_nothing_without_its_followers() -> anyhow::Result<()> {
+    with_servers(3, |fixture| {
+        let leader = fixture.cluster.metadata_leader()?;
+        let channel = fixture.connect(leader)?;
+        let followers = fixture.others(leader);
+
+        followers.iter().try_for_each(|at| fixture.cluster.metadata_server(*at).stop())?;
+        let answer = fixture.runtime.block_on(marker_bytes(channel));
+        followers.iter().try_for_each(|at| fixture.cluster.metadata_server(*at).cont())?;
+
+        ensure!(answer.as_ref().is_err_and(|it| it.code() == Code::Unavailable), "{answer:?}");
+        Ok(())
+    })
+}
+
 /// No server leads for longer than a lease. Another gateway then reaches the new leader before the
 /// one that has the volumes.
 #[test]
