@@ -1,5 +1,5 @@
-//! The checks for slower fallbacks that this host's servers, exports and mounts use: no io_uring, no
-//! direct IO, no write-zeroes, no `syncfs`.
+//! The checks for slower fallbacks that this host's servers, exports and mounts use: no io_uring,
+//! no direct IO, no write-zeroes, no `syncfs`.
 //!
 //! What a process uses is taken from its open files. What a disk or the kernel can do is tried.
 
