@@ -21,6 +21,12 @@ pub trait Blob: Any + Send + Sync {
     /// `InvalidData` if it is not what was stored.
     fn read(&self) -> io::Result<Bytes>;
 
+    /// Reads the data with any bytes in the damaged places, if this host's state machine can apply
+    /// the command all the same, and finds the damage later. Blocks.
+    fn read_damaged(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Whether the place where the data was stored still exists. Does not read the data.
     fn is_there(&self) -> bool;
 

@@ -27,7 +27,7 @@ use crate::codec;
 use crate::openraft_types::{Entry, LogId, Vote};
 use crate::proposal_quota::{EntryCommand, EntryKind, Permit};
 use crate::vocabulary::{GroupId, Hold, LogPosition};
-use crate::wal::{AdmissionPermit, GroupLog, Wal, WalDone, WalEntry};
+use crate::wal::{AdmissionPermit, GroupLog, Recipient, Wal, WalDone, WalEntry};
 use spline_process::clock::Moment;
 
 /// Most bytes of one append message, and of one step of apply. A single larger entry goes alone.
@@ -38,6 +38,8 @@ const LARGE_BYTES: usize = 64 << 10;
 /// How long after the last large entry the log lets go of it. While large entries keep coming, the
 /// usual checkpoints are enough.
 const LARGE_REST: Duration = Duration::from_secs(2);
+/// A new leader commits its predecessor's entries within this time, if another follower has them.
+const APPLY_WAIT: Duration = Duration::from_secs(5);
 /// Distance in bytes between two marks of the log's length. A purge that keeps a tail is exact to
 /// this distance.
 const MARK_BYTES: u64 = 256 << 10;
@@ -79,6 +81,8 @@ struct State {
     is_damaged: bool,
     /// An entry up to this one could not be read for a follower. They are all applied.
     unreadable: Option<u64>,
+    /// The last applied entry, and since when a follower waits for a damaged one after it.
+    unsendable: Option<(Option<u64>, Moment)>,
     /// Bytes found at the start plus bytes appended since. `marks` has this count at some indexes.
     appended: u64,
     marks: VecDeque<(u64, u64)>,
@@ -319,25 +323,31 @@ impl LogStore {
         self.tail.state.lock()
     }
 
-    /// Reads entries of `range` up to `bytes`, but at least one. Disk reads run outside the
-    /// runtime's threads.
+    /// Reads entries of `range` for this replica, up to `bytes`, but at least one. Disk reads run
+    /// outside the runtime's threads.
     pub(crate) async fn read(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<Entry>> {
-        let found = self.load(range, bytes).await;
+        let found = self.load(Recipient::StateMachine, range, bytes).await;
         decode(found.inspect_err(|error| self.state().is_damaged |= is_damage(error))?)
     }
 
     /// Like [`LogStore::read`], but returns no entries if damage may lie among the applied ones.
     /// This replica does not need those, and may be the only one that has their effect. They become
     /// [`unreadable`](Self::unreadable), so that the follower gets a snapshot instead.
+    /// Other entries get [`APPLY_WAIT`] to be applied.
     pub(crate) async fn read_for_follower(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        let error = match self.load(range.clone(), READ_BYTES_MAX).await {
+        let error = match self.load(Recipient::Peer, range.clone(), READ_BYTES_MAX).await {
             Err(error) if is_damage(&error) => error,
             found => return decode(found?),
         };
 
         let mut state = self.state();
-        let applied = state.applied.map(|applied| applied.index).max(state.checkpoint);
-        let Some(applied) = applied.filter(|applied| *applied >= range.start) else {
+        let own = state.applied.map(|applied| applied.index).max(state.checkpoint);
+        let Some(applied) = own.filter(|applied| *applied >= range.start) else {
+            state.unsendable.take_if(|(applied, _)| *applied != own);
+            let (_, since) = *state.unsendable.get_or_insert_with(|| (own, Moment::now()));
+            if Moment::now().since(since) < APPLY_WAIT {
+                return Ok(Vec::new());
+            }
             state.is_damaged = true;
             return Err(error);
         };
@@ -355,7 +365,12 @@ impl LogStore {
         state.unreadable.filter(|index| state.purged.is_none_or(|purged| purged.index < *index))
     }
 
-    async fn load(&self, range: Range<u64>, bytes: u64) -> io::Result<Vec<WalEntry>> {
+    async fn load(
+        &self,
+        recipient: Recipient,
+        range: Range<u64>,
+        bytes: u64,
+    ) -> io::Result<Vec<WalEntry>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -364,7 +379,8 @@ impl LogStore {
         }
         let wal = self.wal.clone();
         let group = self.group;
-        let reading = tokio::task::spawn_blocking(move || wal.read(group, range, bytes));
+        let reading =
+            tokio::task::spawn_blocking(move || wal.read_for(recipient, group, range, bytes));
         reading.await.map_err(io::Error::other)?
     }
 
@@ -523,7 +539,8 @@ fn recover(wal: &Wal, group: GroupId, found: &GroupLog) -> io::Result<State> {
         ));
     }
     if found.first < found.next {
-        let entries = wal.read(group, found.next - 1..found.next, u64::MAX)?;
+        let entries =
+            wal.read_for(Recipient::StateMachine, group, found.next - 1..found.next, u64::MAX)?;
         let entry = entries.into_iter().next();
         let entry = entry.ok_or_else(|| io::Error::other("the last entry of a log is missing"))?;
         last = Some(codec::decode_entry(entry.index, &entry.header, entry.command)?.log_id);

@@ -59,6 +59,7 @@ pub use admission::AdmissionPermit;
 pub use disk_headroom::LogSpaceNeeds;
 pub use entry::WalEntry;
 pub use interface::{GroupLog, WalConfig, WalDone, WalError};
+pub(crate) use reader::Recipient;
 
 use committer::Committer;
 use disk::{Directory, Disk};
@@ -235,11 +236,21 @@ impl Wal {
         range: Range<u64>,
         max_bytes: u64,
     ) -> io::Result<Vec<WalEntry>> {
+        self.read_for(Recipient::Peer, group, range, max_bytes)
+    }
+
+    pub(crate) fn read_for(
+        &self,
+        recipient: Recipient,
+        group: GroupId,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> io::Result<Vec<WalEntry>> {
         let found = self.open.shared.lock().find(group, range.start, range.end, max_bytes);
         let on_disk =
             found.iter().filter(|found| matches!(found, EntrySource::OnDisk { .. })).count();
         self.open.shared.metrics.disk_reads.inc_by(on_disk as u64);
-        reader::load(group, found, self.open.shared.sector).inspect_err(|error| {
+        reader::load(group, found, self.open.shared.sector, recipient).inspect_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
                 self.open.shared.metrics.damaged_reads.inc();
             }

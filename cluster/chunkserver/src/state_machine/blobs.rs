@@ -21,7 +21,7 @@ use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::{BoxFuture, join_all};
 use spline_disk::AlignedBuffer;
 use spline_raft::{Blob, BlobStore, LogCommand};
-use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{ChunkId, ChunkIndex, ChunkOp, VolumeId};
 use std::collections::HashMap;
 use std::io;
@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex};
 
 const VERSION: u8 = 1;
 const PART: usize = CHUNK_PART_BYTES as usize;
+const BLOCK: usize = CHUNK_BLOCK_BYTES as usize;
 /// Chunks of which it is known where the last large write ended. Guests seldom write more places in
 /// a row at once.
 const TRAILS_MAX: usize = 1024;
@@ -194,6 +195,20 @@ impl Blob for Parts {
         let likely = SumKind::at(self.slabs.level());
         let is_sound = first.check_run(&data, &self.sums, likely).is_some();
         if is_sound && !data.is_empty() { Ok(data) } else { Err(damaged()) }
+    }
+
+    /// The store takes the checksums from the token, so it repairs these blocks like any others.
+    fn read_damaged(&self) -> Option<Bytes> {
+        let mut data = AlignedBuffer::zeroed(self.slots.len() * PART);
+        for (slot, part) in self.slots.iter().zip(data.as_mut().chunks_mut(PART)) {
+            let slab = self.slabs.find(*slot)?;
+            let file = self.slabs.open_file(&slab).ok()?;
+            for (at, block) in (slab.data_at(*slot)..).step_by(BLOCK).zip(part.chunks_mut(BLOCK)) {
+                // A block that cannot be read does not match its checksum.
+                let _ = file.read_exact_at(block, at);
+            }
+        }
+        self.is_there().then(|| data.freeze())
     }
 
     fn is_there(&self) -> bool {

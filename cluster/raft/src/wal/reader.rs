@@ -21,15 +21,26 @@ const READ_LIMIT: u64 = 1 << 20;
 /// Records of other groups between two wanted ones are read too, up to this many bytes.
 const GAP_LIMIT: u64 = 32 << 10;
 
+/// Who gets the entries.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Recipient {
+    /// Only sound entries will do.
+    #[default]
+    Peer,
+    /// It may take a blob with damage; see [`Blob::read_damaged`](crate::Blob::read_damaged).
+    StateMachine,
+}
+
 /// Reads the entries, in order, from a disk with sectors of `sector` bytes. `InvalidData` if a
 /// record is unreadable, or not the one that was written there.
 pub(super) fn load(
     group: GroupId,
     found: Vec<EntrySource>,
     sector: usize,
+    recipient: Recipient,
 ) -> io::Result<Vec<WalEntry>> {
     let mut entries = Vec::with_capacity(found.len());
-    let mut window = Window { sector: sector as u64, ..Window::default() };
+    let mut window = Window { sector: sector as u64, recipient, ..Window::default() };
     for at in 0..found.len() {
         match &found[at] {
             EntrySource::Cached(entry) => entries.push(entry.clone()),
@@ -88,6 +99,7 @@ fn end_of_run(found: &[EntrySource]) -> u64 {
 #[derive(Default)]
 struct Window {
     sector: u64,
+    recipient: Recipient,
     /// Whether a read has met a bad sector. It may belong to another group, so each record is read
     /// alone from then on.
     has_met_bad_sector: bool,
@@ -149,7 +161,17 @@ impl Window {
             .filter(|raw| raw.group == group && raw.length() == bytes.len());
         // The blob stays as long as `blob_ref` is held.
         let entry = match (raw.filter(|raw| raw.entry_index() == Some(index)), blob_ref.get()) {
-            (Some(raw), Some((_, blob))) => raw.to_entry(&blob.read()?, blob_ref.clone()),
+            (Some(raw), Some((_, blob))) => {
+                let data = match blob.read() {
+                    Err(error) if self.recipient == Recipient::StateMachine => {
+                        let is_damage =
+                            is_bad_sector(&error) || error.kind() == io::ErrorKind::InvalidData;
+                        is_damage.then(|| blob.read_damaged()).flatten().ok_or(error)?
+                    }
+                    read => read?,
+                };
+                raw.to_entry(&data, blob_ref.clone())
+            }
             (Some(raw), None) => raw.to_record().and_then(Record::into_entry),
             (None, _) => None,
         };

@@ -185,7 +185,7 @@ impl Chunk {
     }
 
     /// Puts whole blocks, from `first` on, into the write buffer, with these checksums.
-    pub(super) fn put_blocks(
+    pub(in crate::store) fn put_blocks(
         &self,
         first: u32,
         data: Bytes,

@@ -11,7 +11,7 @@ use crate::store::chunk::{WriteMode, partial_blocks};
 use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::Moment;
 use bytes::Bytes;
-use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{
     ChunkCommand, ChunkOp, ChunkRange, CloneBitmap, Era, Fault, Invalid, Unavailable,
 };
@@ -156,6 +156,30 @@ impl ChunkStore {
                 write(start, first as u32 * CHUNK_PART_BYTES)?;
                 write((first + slots.len()) as u32 * CHUNK_PART_BYTES, range.end())?;
                 self.put_parts(id, first, slots, sums)
+            }
+            // A gap of a copy-up. The payload may have been read back from damaged slots, so its
+            // blocks keep the checksums that the log has for them.
+            (_, Some(PartsInSlots { first, slots, sums })) => {
+                let placed_at = first as u32 * CHUNK_PART_BYTES;
+                let inside = |at: u32| at.clamp(range.offset(), range.end());
+                let from = inside(placed_at);
+                let to = inside(placed_at + slots.len() as u32 * CHUNK_PART_BYTES);
+                write(range.offset(), from)?;
+                write(to, range.end())?;
+                if from == to {
+                    return Ok(());
+                }
+
+                let index = |at: u32| ((at - placed_at) / CHUNK_BLOCK_BYTES) as usize;
+                let data = payload.slice((from - start) as usize..(to - start) as usize);
+                self.change(id, |chunk| {
+                    chunk.put_blocks(
+                        from / CHUNK_BLOCK_BYTES,
+                        data,
+                        &sums[index(from)..index(to)],
+                    )?;
+                    Ok(Vec::new())
+                })
             }
             _ => write(range.offset(), range.end()),
         }
