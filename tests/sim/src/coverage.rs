@@ -62,6 +62,8 @@ const PATHS: &[(&str, &str)] = &[
 /// A replica transfer that could not wait for its sender's replay, and its line in the log.
 pub(crate) const EARLY_TRANSFER: (&str, &str) =
     ("path.transfer_before_replay", "copied before the log is replayed");
+/// A replica transfer that could not wait for a repair, and its line.
+pub(crate) const SENT_DAMAGE: (&str, &str) = ("path.sent_damage", "transfer sends damaged blocks");
 /// A log that was found damaged, and the line that says so.
 pub(crate) const DAMAGED_LOG: (&str, &str) = ("path.damaged_log", "log is damaged");
 /// A transfer of leadership that the metadata server has ordered, and the line at its end.
@@ -266,6 +268,11 @@ const OF_CODING: &[&str] = &[
     "step.SwitchCoding",
 ];
 
+/// As [`PATHS`], of sick disks.
+const SICK_DISK_PATHS: &[(&str, &str)] = &[
+    ("path.outvoted_block", "spline_chunkserver_blocks_outvoted_total"),
+    ("path.rescued_block", "spline_chunkserver_blocks_rescued_total"),
+];
 /// As [`OWN`], in runs with sick disks.
 const OF_SICK_DISKS: &[&str] = &[
     "check.lost_block_is_reported",
@@ -296,7 +303,7 @@ pub(crate) fn count(name: &str) -> u64 {
 
 /// Counts a path that only the product's log shows.
 pub(crate) fn count_line(line: &str) {
-    let all = [EARLY_TRANSFER, DAMAGED_LOG, ORDERED_TRANSFER];
+    let all = [EARLY_TRANSFER, SENT_DAMAGE, DAMAGED_LOG, ORDERED_TRANSFER];
     for (name, _) in all.iter().filter(|(_, text)| line.contains(text)) {
         add(name, 1);
     }
@@ -358,8 +365,8 @@ pub(crate) fn required_of_rdma() -> impl Iterator<Item = String> {
 /// What seeds with sick disks must reach.
 pub(crate) fn required_of_sick_disks() -> impl Iterator<Item = String> {
     let faults = Fault::OF_SICK_DISKS.iter().map(|fault| fault.counter());
-    let others = OF_SICK_DISKS.iter().map(ToString::to_string);
-    faults.chain(Ending::ALL.map(Ending::counter)).chain(others)
+    let others = OF_SICK_DISKS.iter().chain(SICK_DISK_PATHS.iter().map(|(name, _)| name));
+    faults.chain(Ending::ALL.map(Ending::counter)).chain(others.map(ToString::to_string))
 }
 
 /// All counts, as `name=count`.
@@ -385,6 +392,7 @@ impl Metrics {
             .chain(TIER_PATHS)
             .chain(SPACE_PATHS)
             .chain(CODING_PATHS)
+            .chain(SICK_DISK_PATHS)
             .for_each(|(name, series)| add(name, metrics.sum(series)));
         metrics
     }

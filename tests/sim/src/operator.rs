@@ -229,7 +229,10 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     let scenario = async {
         match plan.small_disks {
             Some(_) => space::run(&calls, &servers, begin_faults).await,
-            None => begin_faults(),
+            None => {
+                sick_disks::leave_old_level(&calls, &servers).await;
+                begin_faults()
+            }
         }
     };
     let work_on_volumes = repeat(&calls.cluster, &plan.volume_steps, async |step| {
@@ -330,6 +333,7 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
 
 async fn use_file_system(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl FnOnce()) {
     let files = SharedFiles::create(calls).await;
+    sick_disks::leave_old_level(calls, servers).await;
     begin_faults();
 
     let plan = &calls.cluster.plan;

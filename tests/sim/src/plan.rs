@@ -38,8 +38,6 @@ pub(crate) const FIRST_SICK_DISK_SEED: u64 = 8 << 32;
 /// The multiples of this begin no higher than the level of the last release.
 const RELEASED_LEVEL_SEEDS: u64 = 13;
 const RELEASED_LEVEL: Level = Level::SPACE;
-/// Below level 8, a replica transfer copies damage when a peer has been down for so long.
-const DAMAGE_WAIT: Duration = Duration::from_mins(5);
 /// The multiples of this have encrypted volumes. Those end in any digit, so they have all kinds of
 /// plans.
 const ENCRYPTING_SEEDS: u64 = 11;
@@ -327,11 +325,15 @@ impl Plan {
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         };
-        if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && plan.sick_disks.is_none() {
+        if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) {
             plan.level = plan.level.min(RELEASED_LEVEL.get());
         }
         if plan.level < Level::SEEDED_CHECKSUMS.get() {
-            plan.remove_undetectable_damage();
+            match plan.sick_disks {
+                // The level is raised before the first fault, and old checksums stay.
+                Some(_) => plan.defeats_checksums = false,
+                None => plan.remove_undetectable_damage(),
+            }
         }
         if Self::has_encryption(seed) { plan.with_encryption() } else { plan }
     }
@@ -340,7 +342,7 @@ impl Plan {
     /// a power cut, nor one block that ends with its own crc32c from another.
     fn remove_undetectable_damage(&mut self) {
         let tears_blocks = !self.whole_blocks && self.faults.iter().any(|it| it.cuts_power());
-        let survives_damage = !tears_blocks && self.mounts == 0 && self.duration < DAMAGE_WAIT;
+        let survives_damage = !tears_blocks && self.mounts == 0;
         self.faults.retain(|fault| match fault {
             Fault::BitRot => survives_damage,
             Fault::MisdirectedWrite => survives_damage && !self.defeats_checksums,

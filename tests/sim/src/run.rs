@@ -154,11 +154,10 @@ fn check_metrics(cluster: &Cluster) {
     if has_sound_data && is_sound(Role::Mds) && coverage::count(coverage::DAMAGED_LOG.0) > 0 {
         trace::violation("damage", "a log was found damaged, with sound disks");
     }
-    // A replica transfer copies blocks that a crash has torn if it can not wait, and damage that a
-    // failing disk does not let it repair.
+    // A replica transfer copies blocks that a crash has torn if it can not wait, and damage that it
+    // cannot repair in time. Its receiver then repairs them.
     let is_torn = coverage::count(coverage::EARLY_TRANSFER.0) > 0;
-    let may_spread =
-        is_torn || (!has_sound_data && cluster.plan.faults.contains(&Fault::FailingDisk));
+    let may_spread = is_torn || (!has_sound_data && coverage::count(coverage::SENT_DAMAGE.0) > 0);
 
     let all: Vec<_> = cluster.nodes().iter().map(|node| (node, node.collect_metrics())).collect();
     for (node, metrics) in all {

@@ -15,6 +15,7 @@ use crate::{coverage, sectors, trace};
 use anyhow::ensure;
 use spline_admin::disks::DiskAction;
 use spline_admin::states::VolumeHealth;
+use spline_types::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -23,6 +24,16 @@ use tokio::time::{sleep, timeout};
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);
 /// Data is coded within this time after its last change, and heartbeats have told of a change.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
+
+/// Lets guests write blocks with old checksums, and raises the level before the disks get sick.
+pub(super) async fn leave_old_level(calls: &Calls, servers: &Servers) {
+    let plan = &calls.cluster.plan;
+    if plan.sick_disks.is_some() && plan.level < Level::newest().get() {
+        sleep(SETTLING_TIME).await;
+        servers.raise_level().await;
+        sleep(SETTLING_TIME).await;
+    }
+}
 
 /// Loses a disk or damages its log, once in a run. Other faults pause meanwhile, because the only
 /// sound copy of a block may be on that disk until all replicas have caught up.

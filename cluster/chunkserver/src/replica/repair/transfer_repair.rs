@@ -49,7 +49,14 @@ pub async fn repair_outgoing(shared: Arc<Shared>, group: Group, server: Arc<Serv
             Err(RepairFailure::NotYet | RepairFailure::Unreachable) if may_wait() => {
                 RepairOutcome::Postponed
             }
-            Err(_) => RepairOutcome::Failed,
+            Err(_) => {
+                tracing::warn!(
+                    copyset = %shared.copyset,
+                    %chunk,
+                    "a replica transfer sends damaged blocks, which no peer can repair now"
+                );
+                RepairOutcome::Failed
+            }
         };
         // The transfer may have ended.
         let _ = outcome.send(found);
