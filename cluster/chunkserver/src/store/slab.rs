@@ -20,6 +20,7 @@ use super::block_address::Address;
 use super::checksum::crc32c;
 use super::chunk_map::{PART_BLOCKS, SLOTS_MAX, Slot};
 use arc_swap::ArcSwapOption;
+use nix::errno::Errno;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use spline_types::limits::{CHUNK_BLOCK_BYTES, CHUNK_PART_BYTES};
 use spline_types::{Level, Versions};
@@ -132,11 +133,13 @@ impl Slab {
             Kind::Chunk => STEP,
             Kind::Made => {
                 let mut header = [0; HEADER_BYTES + 4];
-                file.read_exact_at(&mut header, 0)?;
                 let invalid = |(kind, why)| {
                     io::Error::new(kind, format!("slab: {why} path={}", path.display()))
                 };
-                decode_header(&header, first).map_err(invalid)?
+                match file.read_exact_at(&mut header, 0) {
+                    Ok(()) => decode_header(&header, first).map_err(invalid)?,
+                    Err(error) => slots_without_header(error, path, first, file.metadata()?.len())?,
+                }
             }
         };
         let slab = Self::of(path, kind, first, slots);
@@ -259,6 +262,25 @@ const fn data_at(kind: Kind, slots: u32) -> u64 {
     }
 }
 
+/// Returns the number of slots of a file of so many `bytes`, if the `error` in reading its header
+/// is a bad sector. That must cost no block, and their checksums show whether they are right.
+fn slots_without_header(error: io::Error, path: &Path, first: u32, bytes: u64) -> io::Result<u32> {
+    let slots = bytes.saturating_sub(SUMS_AT) / (SLOT_BYTES + SLOT_SUMS_BYTES as u64);
+    let slots = u32::try_from(slots).unwrap_or_default();
+    let fits = is_valid_size(first, slots) && Slab::bytes(slots) == bytes;
+    if !fits || error.raw_os_error() != Some(Errno::EIO as i32) {
+        return Err(error);
+    }
+
+    let path = path.display();
+    tracing::warn!(%error, %path, "cannot read the header of a slab; check the disk");
+    Ok(slots)
+}
+
+fn is_valid_size(first: u32, slots: u32) -> bool {
+    slots > 0 && slots.is_multiple_of(STEP) && slots <= SLOTS_MAX - first
+}
+
 fn encode_header(first: u32, slots: u32, level: Level) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     for number in [VERSIONS.at(level), first, slots] {
@@ -286,7 +308,7 @@ fn decode_header(
         );
         return Err((io::ErrorKind::Unsupported, why));
     }
-    if first != expected || slots == 0 || !slots.is_multiple_of(STEP) || slots > SLOTS_MAX - first {
+    if first != expected || !is_valid_size(first, slots) {
         let why = format!("header is not valid: first={first} slots={slots}");
         return Err((io::ErrorKind::InvalidData, why));
     }
@@ -314,6 +336,19 @@ mod tests {
         let crc = crc32c(&newer[..HEADER_BYTES]);
         newer[HEADER_BYTES..].copy_from_slice(&crc.to_le_bytes());
         assert!(decode_header(&newer, 0x0100).is_err_and(|why| why.1.contains("version=9")));
+    }
+
+    #[test]
+    fn the_length_of_its_file_stands_in_for_a_header_with_a_bad_sector() {
+        let slots = |errno: Errno, bytes| {
+            slots_without_header(errno.into(), Path::new("slab-00000100"), 256, bytes).ok()
+        };
+        for count in [256, 16_384] {
+            assert_eq!(slots(Errno::EIO, Slab::bytes(count)), Some(count));
+        }
+        assert_eq!(slots(Errno::EIO, Slab::bytes(256) + 4096), None);
+        assert_eq!(slots(Errno::EIO, 0), None);
+        assert_eq!(slots(Errno::ENOMEM, Slab::bytes(256)), None);
     }
 
     #[test]
