@@ -176,32 +176,27 @@ fn log_names_damaged_data(is_running: bool) -> anyhow::Result<()> {
         damage(&fixture.cluster, VICTIM, 3)?;
     }
 
-    // One case replaces it on its own chunkserver, the other elsewhere.
-    let mut newcomer = VICTIM;
-    if is_running {
-        newcomer = fixture.cluster.add_chunkserver(None)?;
-        retry("the newcomer to serve", || fixture.cluster.metrics_page(newcomer))?;
-    }
-    (0..VICTIM).try_for_each(|server| fixture.cluster.chunkservers[server].start())?;
+    // The peer that has the writes comes first: the victim cannot send them to the other one.
+    (0..VICTIM).rev().try_for_each(|server| fixture.cluster.chunkservers[server].start())?;
 
-    wait_until("a sound replica instead of the damaged one", RECOVERY_LIMIT, || {
-        ensure!(!fixture.cluster.data_dir(VICTIM).join("copysets/1").exists(), "it is still there");
-        let locations =
-            [newcomer, VICTIM].map(|server| find(&fixture.cluster, server, &block::fill(3, 1)));
-        Ok(locations.into_iter().flatten().flatten().next())
+    wait_until("a scrub to repair the block", RECOVERY_LIMIT, || {
+        fixture.cluster.spline(&["cluster", "scrub"])?;
+        find(&fixture.cluster, VICTIM, &block::fill(3, 1))
     })?;
+    let written = [large(0), large(16)].concat();
+    ensure!(fixture.client.read(0, written.len() as u32)? == written, "wrong data");
     let said = fixture.cluster.chunkservers[VICTIM].log()?;
-    ensure!(said.contains("its log is damaged, it will be replaced"), "{said}");
+    ensure!(!said.contains("it will be replaced"), "{said}");
     fixture.cluster.spline(&["cluster", "status", "--wait", "1min"]).map(drop)
 }
 
 #[test]
-fn a_replica_that_starts_with_damaged_data_of_its_log_is_replaced() -> anyhow::Result<()> {
+fn a_replica_that_starts_with_damaged_data_of_its_log_repairs_it() -> anyhow::Result<()> {
     log_names_damaged_data(false)
 }
 
 #[test]
-fn a_replica_that_finds_damaged_data_of_its_log_later_is_replaced() -> anyhow::Result<()> {
+fn a_replica_that_finds_damaged_data_of_its_log_later_repairs_it() -> anyhow::Result<()> {
     log_names_damaged_data(true)
 }
 
