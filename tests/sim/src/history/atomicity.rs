@@ -1,5 +1,6 @@
 //! Checks that no read and no snapshot has only a part of a small write. The history of each sector
-//! allows that for a write that was given up or is under way, and for what a salvage has lost. Pure.
+//! allows that for a write that was given up or is under way, and for what a salvage has lost.
+//! Pure.
 
 use super::{Kind, Operation};
 use crate::sectors::{Value, ZEROS};
