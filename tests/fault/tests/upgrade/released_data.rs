@@ -273,16 +273,20 @@ fn coded_volumes_of_0061a936_are_complete() -> anyhow::Result<()> {
 
 #[test]
 fn volumes_tenants_and_backups_of_0061a936_are_complete() -> anyhow::Result<()> {
-    volumes_tenants_and_backups_are_complete("0061a936", 7)
+    volumes_tenants_and_backups_are_complete("0061a936", 7, 3_397_563)
 }
 
 #[test]
 fn volumes_tenants_and_backups_of_b454e55b_are_complete() -> anyhow::Result<()> {
-    volumes_tenants_and_backups_are_complete("b454e55b", 6)
+    volumes_tenants_and_backups_are_complete("b454e55b", 6, 3_381_318)
 }
 
 /// The module `system` compares the files, which takes mounts.
-fn volumes_tenants_and_backups_are_complete(release: &str, level: u32) -> anyhow::Result<()> {
+fn volumes_tenants_and_backups_are_complete(
+    release: &str,
+    level: u32,
+    cold_bytes: u64,
+) -> anyhow::Result<()> {
     ensure!(
         Path::new(TIER).symlink_metadata().is_err(),
         "this test's servers would use another cluster's store, move it away: path={TIER}"
@@ -316,7 +320,7 @@ fn volumes_tenants_and_backups_are_complete(release: &str, level: u32) -> anyhow
         ("fs ls", "/file_systems/0/tier/store", json!("tier")),
         ("fs ls", "/file_systems/1/name", json!("shared")),
         ("fs check shared", "/inodes", json!(102)),
-        ("fs check cold", "/cold_bytes", json!(3_381_318)),
+        ("fs check cold", "/cold_bytes", json!(cold_bytes)),
         ("fs quota shared", "/0/path", json!("/limited")),
         ("fs quota shared", "/0/bytes_max", json!(10 << 20)),
     ];
