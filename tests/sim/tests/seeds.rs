@@ -333,6 +333,39 @@ fn guests_pause_only_briefly_when_rdma_fails_alone() {
     reach_with((FIRST + 1..).step_by(2).take(24), &["check.rdma_pause", "path.rdma_pair_failed"]);
 }
 
+mod sick_disks {
+    use super::*;
+
+    const FIRST: u64 = 8 << 32;
+
+    fn reach_in(seeds: &[u64], counters: &[&str]) {
+        reach_with(seeds.iter().map(|seed| FIRST + seed), counters);
+    }
+
+    /// `damaged-stripe-not-moved`, `overwritten-loss-stays`, `damaged-volume-is-healthy`
+    #[test]
+    fn lost_blocks_of_a_stripe_are_reported_cost_no_others_and_end_with_an_overwrite() {
+        reach_in(&[15, 22, 4, 5], &["path.moved_shard_bytes", "check.lost_block_is_reported"]);
+    }
+
+    /// `sound-block-replaced`
+    #[test]
+    fn a_transfer_keeps_the_last_sound_copy() {
+        reach_in(&[53, 45, 63, 64], &["ending.LostDiskAndLaggard", "path.rescued_block"]);
+    }
+
+    #[test]
+    fn a_scrub_repairs_writes_that_were_lost_with_their_checksums() {
+        reach_in(&[2, 27, 35], &["ending.StaleReplica", "path.outvoted_block"]);
+    }
+
+    /// The blocks of these seeds end with their own crc32c.
+    #[test]
+    fn lost_and_misdirected_writes_reach_no_reader() {
+        reach_in(&[18, 38, 26], &["fault.LostWrite", "fault.MisdirectedWrite", "path.repair"]);
+    }
+}
+
 mod soak {
     use super::*;
 
