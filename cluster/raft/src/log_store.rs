@@ -39,7 +39,10 @@ const LARGE_BYTES: usize = 64 << 10;
 /// usual checkpoints are enough.
 const LARGE_REST: Duration = Duration::from_secs(2);
 /// A new leader commits its predecessor's entries within this time, if another follower has them.
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
+/// A follower that waits for a damaged entry is left alone for so long: enough for an election.
 const APPLY_WAIT: Duration = Duration::from_secs(5);
+const APPLY_LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Distance in bytes between two marks of the log's length. A purge that keeps a tail is exact to
 /// this distance.
 const MARK_BYTES: u64 = 256 << 10;
@@ -81,8 +84,7 @@ struct State {
     is_damaged: bool,
     /// An entry up to this one could not be read for a follower. They are all applied.
     unreadable: Option<u64>,
-    /// The last applied entry, and since when a follower waits for a damaged one after it.
-    unsendable: Option<(Option<u64>, Moment)>,
+    unsendable: Option<Unsendable>,
     /// Bytes found at the start plus bytes appended since. `marks` has this count at some indexes.
     appended: u64,
     marks: VecDeque<(u64, u64)>,
@@ -95,6 +97,13 @@ struct State {
     large: Option<(u64, Moment)>,
     /// When the first entry of the last leader was appended, if that was since the start.
     leader_since: Option<Moment>,
+}
+
+/// A follower waits for a damaged entry that is not applied.
+struct Unsendable {
+    /// The last entry that was applied then.
+    applied: Option<u64>,
+    since: Moment,
 }
 
 impl Tail {
@@ -333,29 +342,50 @@ impl LogStore {
     /// Like [`LogStore::read`], but returns no entries if damage may lie among the applied ones.
     /// This replica does not need those, and may be the only one that has their effect. They become
     /// [`unreadable`](Self::unreadable), so that the follower gets a snapshot instead.
-    /// Other entries get [`APPLY_WAIT`] to be applied.
+    /// For other entries see [`blocks_commits`](Self::blocks_commits).
     pub(crate) async fn read_for_follower(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let error = match self.load(Recipient::Peer, range.clone(), READ_BYTES_MAX).await {
             Err(error) if is_damage(&error) => error,
             found => return decode(found?),
         };
 
-        let mut state = self.state();
-        let own = state.applied.map(|applied| applied.index).max(state.checkpoint);
-        let Some(applied) = own.filter(|applied| *applied >= range.start) else {
-            state.unsendable.take_if(|(applied, _)| *applied != own);
-            let (_, since) = *state.unsendable.get_or_insert_with(|| (own, Moment::now()));
-            if Moment::now().since(since) < APPLY_WAIT {
-                return Ok(Vec::new());
-            }
-            state.is_damaged = true;
-            return Err(error);
+        let applied = self.state().known_applied();
+        let Some(applied) = applied.filter(|applied| *applied >= range.start) else {
+            self.wait_for_apply(applied, &error).await;
+            return Ok(Vec::new());
         };
+        let mut state = self.state();
         if state.unreadable < Some(range.start) {
             tracing::warn!(%error, "a follower gets a transfer in place of damaged entries");
             state.unreadable = Some(applied.min(range.end - 1));
         }
         Ok(Vec::new())
+    }
+
+    /// Waits for an entry after `applied`. The follower hears nothing meanwhile.
+    async fn wait_for_apply(&self, applied: Option<u64>, error: &io::Error) {
+        let begun = Moment::now();
+        self.state().unsendable.take_if(|it| it.applied != applied);
+        self.state().unsendable.get_or_insert_with(|| {
+            tracing::warn!(
+                %error,
+                "a follower waits for a damaged entry; start the servers that are down"
+            );
+            Unsendable { applied, since: begun }
+        });
+        while self.state().known_applied() == applied && begun.elapsed() < APPLY_WAIT {
+            tokio::time::sleep(APPLY_LOOK_EVERY).await;
+        }
+    }
+
+    /// Whether a leader commits nothing, because its followers lack an entry that it cannot send.
+    /// It must let them elect another, which drops that entry. It must not stop: the next leader
+    /// may need it to commit earlier entries that are damaged there (`one_bad_block_is_one`).
+    pub(crate) fn blocks_commits(&self) -> bool {
+        let state = self.state();
+        state.unsendable.as_ref().is_some_and(|it| {
+            it.applied == state.known_applied() && it.since.elapsed() >= COMMIT_WAIT
+        })
     }
 
     /// The entry up to which the log must be purged, because a follower waits for entries that
@@ -577,6 +607,11 @@ fn decode(found: Vec<WalEntry>) -> io::Result<Vec<Entry>> {
 }
 
 impl State {
+    /// The last entry that is applied, or that a checkpoint covers.
+    fn known_applied(&self) -> Option<u64> {
+        self.applied.map(|applied| applied.index).max(self.checkpoint)
+    }
+
     fn appended(&mut self, first: u64, last: LogId, bytes: u64) -> u64 {
         debug_assert!(self.last < Some(last), "{last} is appended after {:?}", self.last);
         if self.last.is_none_or(|before| before.leader_id != last.leader_id) {

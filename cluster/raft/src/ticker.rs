@@ -233,7 +233,7 @@ fn add_followers(member: &Arc<Member>, followers: &mut Followers) -> bool {
     let raft = member.raft.borrow_watched();
     let leader = raft.vote.leader_id;
     let committed = member.acks.committed(&raft).map_or(0, |id| id.index + 1);
-    if leader.node_id != member.node.0 {
+    if leader.node_id != member.node.0 || member.log.blocks_commits() {
         return true;
     }
     if member.is_transferring_leadership(leader.term) {
