@@ -364,16 +364,14 @@ impl LogStore {
 
     /// Waits for an entry after `applied`. The follower hears nothing meanwhile.
     async fn wait_for_apply(&self, applied: Option<u64>, error: &io::Error) {
-        let begun = Moment::now();
-        self.state().unsendable.take_if(|it| it.applied != applied);
-        self.state().unsendable.get_or_insert_with(|| {
+        if self.state().unsendable_for().is_none() {
             tracing::warn!(
                 %error,
                 "a follower waits for a damaged entry; start the servers that are down"
             );
-            Unsendable { applied, since: begun }
-        });
-        while self.state().known_applied() == applied && begun.elapsed() < APPLY_WAIT {
+            self.state().unsendable = Some(Unsendable { applied, since: Moment::now() });
+        }
+        while self.state().unsendable_for().is_some() {
             tokio::time::sleep(APPLY_LOOK_EVERY).await;
         }
     }
@@ -382,10 +380,7 @@ impl LogStore {
     /// It must let them elect another, which drops that entry. It must not stop: the next leader
     /// may need it to commit earlier entries that are damaged there (`one_bad_block_is_one`).
     pub(crate) fn blocks_commits(&self) -> bool {
-        let state = self.state();
-        state.unsendable.as_ref().is_some_and(|it| {
-            it.applied == state.known_applied() && it.since.elapsed() >= COMMIT_WAIT
-        })
+        self.state().unsendable_for() >= Some(COMMIT_WAIT)
     }
 
     /// The entry up to which the log must be purged, because a follower waits for entries that
@@ -610,6 +605,13 @@ impl State {
     /// The last entry that is applied, or that a checkpoint covers.
     fn known_applied(&self) -> Option<u64> {
         self.applied.map(|applied| applied.index).max(self.checkpoint)
+    }
+
+    /// For how long a follower has waited for a damaged entry, while nothing was applied.
+    fn unsendable_for(&self) -> Option<Duration> {
+        let unsendable =
+            self.unsendable.as_ref().filter(|it| it.applied == self.known_applied())?;
+        Some(unsendable.since.elapsed()).filter(|waited| *waited < APPLY_WAIT)
     }
 
     fn appended(&mut self, first: u64, last: LogId, bytes: u64) -> u64 {

@@ -153,6 +153,13 @@ impl NetStreamAppend<TypeConfig> for Client {
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
+            // Each read would make a round, which keeps the followers from electing another.
+            if self.is_for_heartbeats
+                && self.log.as_ref().is_some_and(|log| log.store().blocks_commits())
+            {
+                return Err(unreachable("this leader gives way, because of a damaged entry"));
+            }
+
             let mut input = input.peekable();
             if self.is_for_heartbeats
                 && let Some(heartbeat) = Pin::new(&mut input).peek().await

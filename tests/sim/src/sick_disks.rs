@@ -257,6 +257,8 @@ pub(crate) async fn damage_log(node: &Node, fault: Fault, wait: impl Future<Outp
 /// plain data of the `spared` blocks.
 pub(crate) fn destroy(cluster: &Cluster, spared: &BTreeSet<usize>) {
     for node in cluster.with_role(Role::Chunkserver) {
+        // A drain brings the damage to any disk.
+        node.has_bad_disk.set(true);
         for page in Page::all_of(node) {
             if page.content != (Content::Block { position: DESTROYED_POSITION }) {
                 continue;
