@@ -35,6 +35,8 @@ const OPEN_PAUSE: Duration = Duration::from_millis(300);
 const READ_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The size of a steady read. Small ones are quick to check, and few overlap a recent write.
 const READ_SECTORS: usize = 8;
+/// With sick disks, this share of the requests is for a page that must be written atomically.
+const PAGE_SHARE: f64 = 0.3;
 
 /// What the operator wants of a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,6 +91,12 @@ impl Request {
         let first = if chance(0.5) { near } else { draw(0..SECTORS) } / unit * unit;
         let end = (first + unit * draw(1..=most)).min((first + 1).next_multiple_of(REGION_SECTORS));
         Self::new(op, first..end)
+    }
+
+    /// A read or a write of the aligned 16 KiB with the sector `near`, as of a database's page.
+    fn on_page(near: usize) -> Self {
+        let op = one_of(&[BlockOp::Read, BlockOp::Write]);
+        Self::new(op, sectors::atomic_unit_of(near))
     }
 
     /// A steady read. Many have the sector `near`, so that they follow one another.
@@ -318,8 +326,13 @@ impl Guest {
                     kernel::with(|kernel| kernel.scheduler.announce(BURST, usize::MAX));
                     let (near, plan) = (draw(0..SECTORS), &self.cluster.plan);
                     self.volume.near.set(near);
-                    let burst = (0..draw(1..=plan.burst_max))
-                        .map(|_| Request::draw(near, plan.whole_blocks));
+                    let burst = (0..draw(1..=plan.burst_max)).map(|_| {
+                        if plan.sick_disks.is_some() && chance(PAGE_SHARE) {
+                            Request::on_page(near)
+                        } else {
+                            Request::draw(near, plan.whole_blocks)
+                        }
+                    });
                     self.submit(link, burst.collect()).await;
                 }
                 Order::Stop | Order::Read => self.is_stopped.set(true),

@@ -60,13 +60,21 @@ pub(crate) fn splits_unit(sectors: &Range<usize>) -> bool {
 
 /// Whether a write of these sectors must take effect as a whole.
 pub(crate) fn is_atomic(sectors: &Range<usize>) -> bool {
-    let unit = ATOMIC_BYTES / sector_bytes();
-    sectors.start / unit == (sectors.end - 1) / unit && !splits_unit(sectors)
+    sectors.end <= atomic_unit_of(sectors.start).end && !splits_unit(sectors)
+}
+
+/// The largest atomic write with this sector.
+pub(crate) fn atomic_unit_of(sector: usize) -> Range<usize> {
+    aligned_around(sector, ATOMIC_BYTES)
 }
 
 /// The sectors of the block that has this one.
 pub(crate) fn block_of(sector: usize) -> Range<usize> {
-    let count = CHUNK_BLOCK_BYTES as usize / sector_bytes();
+    aligned_around(sector, CHUNK_BLOCK_BYTES as usize)
+}
+
+fn aligned_around(sector: usize, bytes: usize) -> Range<usize> {
+    let count = bytes / sector_bytes();
     let first = sector / count * count;
     first..first + count
 }

@@ -342,7 +342,7 @@ mod sick_disks {
         reach_with(seeds.iter().map(|seed| FIRST + seed), counters);
     }
 
-    /// `damaged-stripe-not-moved`, `overwritten-loss-stays`, `damaged-volume-is-healthy`
+    /// `damaged-stripe-not-moved`, `lost-block-stops-drain`, `damaged-volume-is-healthy`
     #[test]
     fn lost_blocks_of_a_stripe_are_reported_cost_no_others_and_end_with_an_overwrite() {
         reach_in(&[15, 22, 4, 5], &["path.moved_shard_bytes", "check.lost_block_is_reported"]);
@@ -351,7 +351,8 @@ mod sick_disks {
     /// `sound-block-replaced`
     #[test]
     fn a_transfer_keeps_the_last_sound_copy() {
-        reach_in(&[53, 45, 63, 64], &["ending.LostDiskAndLaggard", "path.rescued_block"]);
+        let seeds = [209, 233, 207, 243, 45, 53, 63, 64, 165, 253];
+        reach_in(&seeds, &["ending.LostDiskAndLaggard", "path.rescued_block"]);
     }
 
     #[test]

@@ -192,8 +192,10 @@ async fn drain(calls: &Calls) {
 /// The laggard needs a transfer from a replica whose damaged blocks it alone has sound.
 async fn lose_disk_beside_laggard(calls: &Calls, servers: &Servers) -> bool {
     damage_all(calls);
-    let Some(disks) = caught_up(calls, servers).await else { return false };
-    let [laggard, lost, ..] = &disks[..] else { return false };
+    let Some(mut disks) = caught_up(calls, servers).await else { return false };
+    // Guests read from a leader, which would repair its damage in time.
+    disks.sort_by_key(|disk| disk.node.leads());
+    let [laggard, .., lost] = &disks[..] else { return false };
 
     trace::event(format_args!("FAULT {} lags", laggard.node.name));
     laggard.stop();
@@ -212,7 +214,8 @@ async fn lose_disk_beside_laggard(calls: &Calls, servers: &Servers) -> bool {
 /// Only the destroyed blocks may fail, the status must say so, and overwriting them ends it.
 async fn lose_blocks(calls: &Calls, servers: &Servers, volumes: &mut Volumes) -> bool {
     let cluster = &calls.cluster;
-    volumes.end_all(Order::Close).await;
+    let rewrite = Order::Rewrite { position: Some(DESTROYED_POSITION) };
+    volumes.end_all(rewrite).await;
     sleep(SETTLING_TIME).await;
 
     // Nothing tells which block an encrypted page has.
@@ -222,7 +225,7 @@ async fn lose_blocks(calls: &Calls, servers: &Servers, volumes: &mut Volumes) ->
     volumes.all().for_each(|volume| volume.destroy(&destroyed));
     sick_disks::destroy(cluster, &spared);
 
-    let is_known = chance(0.7);
+    let is_known = chance(0.5);
     if is_known {
         cluster.unreadable_breaks.set(ONE_BAD_BLOCK_IS_ONE);
         calls.within_limit(ONE_BAD_BLOCK_IS_ONE, "scrub lost blocks", servers.scrub()).await;
@@ -240,7 +243,7 @@ async fn lose_blocks(calls: &Calls, servers: &Servers, volumes: &mut Volumes) ->
     read_and_check_health(calls, volumes).await;
 
     cluster.unreadable_breaks.set(ONE_BAD_BLOCK_IS_ONE);
-    volumes.reopen_and_end_all(Order::Rewrite { position: Some(DESTROYED_POSITION) }).await;
+    volumes.reopen_and_end_all(rewrite).await;
     let heal = async {
         servers.compare_replicas().await;
         for volume in volumes.all() {

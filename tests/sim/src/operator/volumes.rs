@@ -5,6 +5,7 @@ mod local_reads;
 use super::calls::{Calls, is_for_space};
 use super::tenants;
 use crate::cluster::{Node, Role};
+use crate::faults::Fault;
 use crate::guest::{Guest, Order};
 use crate::ownership::Account;
 use crate::plan::{any, chance};
@@ -240,9 +241,18 @@ impl Volumes {
         let old = Rc::clone(&self.all[at].1);
         let servers = self.calls.cluster.with_role(Role::Mds);
         let heal = faults::cut(servers.map(|server| (old.node.machine, server.machine)).collect());
+        let restarts_nebd = self.calls.cluster.plan.faults.contains(&Fault::RestartNebd);
+        if restarts_nebd {
+            old.node.are_nebds_down.send_replace(true);
+        }
         self.hand_over(at, OpenMode::Alone).await;
 
         heal();
+        if restarts_nebd {
+            // Now no lease protects the newer data.
+            self.end(&self.all[at].1, Order::Close).await;
+            old.node.are_nebds_down.send_replace(false);
+        }
         self.see_fenced(&old, at).await
     }
 

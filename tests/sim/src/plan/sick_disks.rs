@@ -93,7 +93,9 @@ impl Plan {
             Checks if !codes && chance(0.3) => plan.with_sick_file_system(),
             Checks | Drain | LostDisk => plan,
             // A part of a block that only the laggard has sound would be written on the damage.
-            LostDiskAndLaggard => Self { whole_blocks: true, ..plan.without_snapshots() },
+            LostDiskAndLaggard => {
+                Self { whole_blocks: true, copysets: 1, ..plan.without_snapshots() }
+            }
             LostBlocks | StaleReplica => plan.without_snapshots(),
         }
     }
