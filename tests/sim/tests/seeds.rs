@@ -342,7 +342,7 @@ mod sick_disks {
         reach_with(seeds.iter().map(|seed| FIRST + seed), counters);
     }
 
-    /// `damaged-stripe-not-moved`, `lost-block-stops-drain`, `damaged-volume-is-healthy`
+    /// `lost-block-stops-drain`, `damaged-volume-is-healthy`
     #[test]
     fn lost_blocks_of_a_stripe_are_reported_cost_no_others_and_end_with_an_overwrite() {
         reach_in(&[15, 22, 4, 5], &["path.moved_shard_bytes", "check.lost_block_is_reported"]);
