@@ -120,8 +120,8 @@ impl Fault {
                  df the disk of a file"
             }
             Self::Fenced => {
-                "end its exports on the other host, then end this export's clients and start the \
-                 export again; after a salvage, see spline volume losses"
+                "end its exports on the other host, then stop and start this export; after a \
+                 salvage, see spline volume losses"
             }
             Self::Corrupt => {
                 "start the chunkservers that are down, one may have a good copy; else restore a \
