@@ -68,7 +68,7 @@ fn lengths_have_limits_both_ways() {
     assert!(refused(16, META_BYTES_MAX + 1).contains("meta is longer"));
     assert!(refused(20, u32::MAX).contains("payload is longer"));
     assert!(refused(0, 7).contains("magic: value=0x7"));
-    assert!(refused(4, 0x000d_0003).contains("unknown kind: value=0xd"));
+    assert!(refused(4, 0x000e_0003).contains("unknown kind: value=0xe"));
     assert!(refused(4, 0x0001_0009).contains("version"));
 }
 
