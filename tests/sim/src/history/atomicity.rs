@@ -9,7 +9,7 @@ use std::ops::Range;
 
 /// What a read has found in a sector.
 #[derive(Clone, Copy)]
-struct Found {
+struct SectorValue {
     sector: usize,
     value: Value,
 }
@@ -37,7 +37,7 @@ pub(crate) fn check(
         let found = Vec::from_iter(read.sectors().zip(&read.values));
         let edges = found.array_windows().filter(|[(_, left), (_, right)]| left != right);
         for edge in edges {
-            let [left, right] = edge.map(|(sector, value)| Found { sector, value: *value });
+            let [left, right] = edge.map(|(sector, value)| SectorValue { sector, value: *value });
             for [own, other] in [[left, right], [right, left]] {
                 let Some(write) = atomic.get(&own.value) else { continue };
                 // An atomic write of both sectors would have replaced both.

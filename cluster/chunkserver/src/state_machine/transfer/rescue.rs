@@ -7,7 +7,8 @@
 //! The receiver lags, so its block may be an older version. It is the right one if the manifest
 //! shows no change of its piece, or if it matches the seeded checksum that was sent. A CRC proves
 //! nothing. If the sender has lost the checksum, equal bytes are enough. That does not hold for a
-//! block that a vote has left undecided: the sender may have lost the write that the receiver lacks.
+//! block that a vote has left undecided: the sender may have lost the write that the receiver
+//! lacks.
 
 use super::manifest::Entry;
 use crate::state_machine::Shared;
