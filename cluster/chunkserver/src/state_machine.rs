@@ -122,6 +122,8 @@ pub struct Shared {
     pub repairing: tokio::sync::Mutex<()>,
     /// Takes the damage that a replica transfer finds. Set when the replica runs.
     pub repairer: OnceLock<tokio::sync::mpsc::Sender<DamagedPiece>>,
+    /// What a replica transfer would replace unseen. Set when the replica runs.
+    pub unapplied: OnceLock<spline_raft::UnappliedLog>,
     /// Whether an entry waits for space on a full disk. This replica should then not lead.
     pub starved: AtomicBool,
     /// Set when a write was sent away because the disk has no slot for its copy. A transfer that
@@ -178,6 +180,7 @@ impl Shared {
             old_checksum_bytes: Mutex::new(is_renewed.then_some(0)),
             repairing: tokio::sync::Mutex::default(),
             repairer: OnceLock::new(),
+            unapplied: OnceLock::new(),
             starved: AtomicBool::default(),
             write_waits: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),

@@ -6,8 +6,10 @@
 
 mod log_tail;
 mod reads;
+mod unapplied_log;
 
 pub use reads::{Leadership, ReadLease};
+pub use unapplied_log::UnappliedLog;
 
 use futures_util::future::BoxFuture;
 use spline_types::Replication;

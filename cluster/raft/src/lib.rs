@@ -62,7 +62,7 @@ pub mod wal;
 pub use blob::{Blob, BlobRef};
 pub use blob_store::BlobStore;
 pub use error::{ProposeError, RaftError};
-pub use group::{Group, GroupStatus, Leadership, Progress, ReadLease, Role};
+pub use group::{Group, GroupStatus, Leadership, Progress, ReadLease, Role, UnappliedLog};
 pub use host::{RaftConfig, RaftHost};
 pub use host_health::{Symptom, Thresholds};
 pub use network::peers::Address;

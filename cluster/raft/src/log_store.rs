@@ -339,6 +339,12 @@ impl LogStore {
         decode(found.inspect_err(|error| self.state().is_damaged |= is_damage(error))?)
     }
 
+    /// Reads the first entries from `first` on that are not applied. Damage stops nothing.
+    pub(crate) async fn read_unapplied(&self, first: u64) -> io::Result<Vec<Entry>> {
+        let first = self.state().known_applied().map_or(first, |applied| first.max(applied + 1));
+        decode(self.load(Recipient::StateMachine, self.bounds(&(first..)), READ_BYTES_MAX).await?)
+    }
+
     /// Like [`LogStore::read`], but returns no entries if damage may lie among the applied ones.
     /// This replica does not need those, and may be the only one that has their effect. They become
     /// [`unreadable`](Self::unreadable), so that the follower gets a snapshot instead.

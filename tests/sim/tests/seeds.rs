@@ -355,6 +355,18 @@ mod sick_disks {
         reach_in(&seeds, &["ending.LostDiskAndLaggard", "path.rescued_block"]);
     }
 
+    /// The receiver has restarted, and has the last sound copy in its log.
+    #[test]
+    fn a_transfer_keeps_a_sound_block_that_is_not_applied() {
+        reach_in(&[1729], &["fault.LostWrite"]);
+    }
+
+    /// A leader cannot send a large write that is not committed.
+    #[test]
+    fn damaged_writes_in_several_logs_do_not_cost_the_quorum() {
+        reach_in(&[0], &["fault.Blackout"]);
+    }
+
     #[test]
     fn a_scrub_repairs_writes_that_were_lost_with_their_checksums() {
         reach_in(&[2, 27, 35], &["ending.StaleReplica", "path.outvoted_block"]);

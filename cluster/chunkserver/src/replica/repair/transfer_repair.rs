@@ -27,6 +27,7 @@ const REPLAY_WAIT: Duration = Duration::from_secs(1);
 pub async fn repair_outgoing(shared: Arc<Shared>, group: Group, server: Arc<ServerState>) {
     let (orders, mut pieces) = mpsc::channel(1);
     shared.repairer.get_or_init(|| orders);
+    shared.unapplied.get_or_init(|| group.unapplied_log());
 
     let mut waits_since = None;
     loop {

@@ -9,14 +9,20 @@
 //! nothing. If the sender has lost the checksum, equal bytes are enough. That does not hold for a
 //! block that a vote has left undecided: the sender may have lost the write that the receiver
 //! lacks.
+//!
+//! A receiver that has restarted may have the block only in its log, which the transfer replaces.
 
 use super::manifest::Entry;
 use crate::state_machine::Shared;
+use crate::state_machine::command::Command;
 use crate::store::StoreError;
 use crate::store::checksum::{BlockId, DAMAGED, SumKind, ZERO_BLOCK};
 use crate::store::chunk::PIECE_BLOCKS;
 use crate::store::chunk_map::{PART_BLOCKS, part_of};
 use bytes::Bytes;
+use spline_raft::LogCommand;
+use spline_types::ChunkId;
+use std::collections::BTreeMap;
 
 const BLOCK: usize = ZERO_BLOCK.len();
 
@@ -42,7 +48,7 @@ impl ItemBlocks {
         entry: &Entry,
     ) -> Result<Vec<u32>, StoreError> {
         let likely = SumKind::at(shared.level());
-        let mut damaged = Vec::new();
+        let mut damaged = BTreeMap::new();
         let mut patched = None;
         for (number, (block, sum)) in self.sums.iter_mut().enumerate() {
             let range = number * BLOCK..(number + 1) * BLOCK;
@@ -53,7 +59,7 @@ impl ItemBlocks {
 
             let sent = Version { sum: *sum, bytes: self.data.slice(range.clone()) };
             let Some(own) = own_version(shared, entry, *block, &sent).await? else {
-                damaged.push(*block);
+                damaged.insert(*block, number);
                 continue;
             };
             patched.get_or_insert_with(|| self.data.to_vec())[range].copy_from_slice(&own.bytes);
@@ -61,11 +67,41 @@ impl ItemBlocks {
             shared.metrics.rescued.inc();
         }
 
+        let is_any_known = damaged.values().any(|number| self.sums[*number].1 != DAMAGED);
+        if is_any_known && let Some(log) = shared.unapplied.get() {
+            let chunk = entry.id.chunk;
+            let take = |logged: &LogCommand| {
+                damaged.retain(|block, number| {
+                    let id = BlockId::of_chunk(chunk, *block);
+                    let is_right =
+                        |bytes: &&[u8]| id.sum(SumKind::Seeded, bytes) == self.sums[*number].1;
+                    let Some(bytes) = logged_block(logged, chunk, *block).filter(is_right) else {
+                        return true;
+                    };
+                    let all = patched.get_or_insert_with(|| self.data.to_vec());
+                    all[*number * BLOCK..][..BLOCK].copy_from_slice(bytes);
+                    shared.metrics.rescued.inc();
+                    false
+                });
+            };
+            log.for_each(take).await;
+        }
+
         if let Some(patched) = patched {
             self.data = patched.into();
         }
-        Ok(damaged)
+        Ok(damaged.into_keys().collect())
     }
+}
+
+/// The bytes that a command writes to a block, if it writes all of it.
+fn logged_block(logged: &LogCommand, chunk: ChunkId, block: u32) -> Option<&[u8]> {
+    let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return None };
+    if command.chunk != chunk {
+        return None;
+    }
+    let at = (block as usize * BLOCK).checked_sub(command.range.offset() as usize)?;
+    logged.payload.get(at..at + BLOCK)
 }
 
 /// Returns this replica's block, if it is sound and is the version that was to be sent.
