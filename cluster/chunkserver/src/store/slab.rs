@@ -121,8 +121,8 @@ impl Slab {
     /// Opens the slab at `path`.
     ///
     /// # Errors
-    /// If the file can not be read. `InvalidData` if its header is damaged, `Unsupported` if a
-    /// newer build has made it.
+    /// If the file can not be read. `InvalidData` if its header and its length are both damaged,
+    /// `Unsupported` if a newer build has made it.
     pub fn open(path: &Path, kind: Kind, first: u32) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
         spline_disk::wait_for_writes(&file);
@@ -136,10 +136,10 @@ impl Slab {
                 let invalid = |(kind, why)| {
                     io::Error::new(kind, format!("slab: {why} path={}", path.display()))
                 };
-                match file.read_exact_at(&mut header, 0) {
-                    Ok(()) => decode_header(&header, first).map_err(invalid)?,
-                    Err(error) => slots_without_header(error, path, first, file.metadata()?.len())?,
-                }
+                let read = file.read_exact_at(&mut header, 0);
+                read.and_then(|()| decode_header(&header, first).map_err(invalid)).or_else(
+                    |error| slots_without_header(error, path, first, file.metadata()?.len()),
+                )?
             }
         };
         let slab = Self::of(path, kind, first, slots);
@@ -263,12 +263,15 @@ const fn data_at(kind: Kind, slots: u32) -> u64 {
 }
 
 /// Returns the number of slots of a file of so many `bytes`, if the `error` in reading its header
-/// is a bad sector. That must cost no block, and their checksums show whether they are right.
+/// is a bad sector or wrong bytes. That must cost no block, and their checksums show whether they
+/// are right.
 fn slots_without_header(error: io::Error, path: &Path, first: u32, bytes: u64) -> io::Result<u32> {
     let slots = bytes.saturating_sub(SUMS_AT) / (SLOT_BYTES + SLOT_SUMS_BYTES as u64);
     let slots = u32::try_from(slots).unwrap_or_default();
     let fits = is_valid_size(first, slots) && Slab::bytes(slots) == bytes;
-    if !fits || error.raw_os_error() != Some(Errno::EIO as i32) {
+    let is_damage = error.kind() == io::ErrorKind::InvalidData
+        || error.raw_os_error() == Some(Errno::EIO as i32);
+    if !fits || !is_damage {
         return Err(error);
     }
 

@@ -541,15 +541,19 @@ fn repairing_a_removed_chunk_leaves_the_next_one() {
     assert_eq!(bench.read(0, 4096).expect("reads"), [2; 4096]);
 }
 
-/// Its parts are then lost, and copied from the peers.
+/// With a wrong length too, its parts are lost, and copied from the peers.
 #[test]
-fn a_slab_with_a_damaged_header_does_not_keep_the_server_from_starting() {
+fn a_damaged_header_costs_no_block_and_does_not_keep_the_server_from_starting() {
     let mut bench = Bench::new();
     write(&bench.store, id(), 0, &[1; 4096], WriteMode::FIRST);
     let recorded = bench.checkpoint();
     let slot = recorded[&id().into()].slots().next().expect("has a slot").1;
     let path = bench.slabs.find(slot).expect("is there").path().to_owned();
     write_file(&path, b"?", 0);
+    bench.crash(&recorded);
+    assert_eq!(bench.read(0, 4096).expect("reads"), [1; 4096]);
+
+    write_file(&path, b"?", path.metadata().expect("is there").len());
     bench.crash(&recorded);
     assert!(matches!(bench.read(0, 4096), Err(StoreError::Corrupt { .. })));
     assert!(!path.exists());
