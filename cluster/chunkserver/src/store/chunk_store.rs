@@ -250,12 +250,19 @@ impl ChunkStore {
         self.list(|_, chunk| chunk.has_lost()).await
     }
 
-    /// Reads a range from the slots.
+    /// Reads a range from the slots of the map that the store has when the read is complete.
     ///
     /// # Errors
     /// As [`Chunk::read`].
     pub async fn read(&self, id: impl Into<MapId>, range: ChunkRange) -> Result<Bytes, StoreError> {
-        Ok(self.read_from(self.get(id).as_deref(), range, false).await?.concat().into())
+        let id = id.into();
+        while let Some(chunk) = self.visit(id) {
+            let read = self.read_from(Some(&chunk), range, false).await;
+            if self.still_has(&chunk) {
+                return Ok(read?.concat().into());
+            }
+        }
+        Ok(vec![0; range.length() as usize].into())
     }
 
     /// Reads a range of a chunk that was looked up before, without joining its pieces. If many

@@ -9,13 +9,13 @@ use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
 use crate::state_machine::tests::{at, write_at};
 use crate::state_machine::{CopysetMachine, ReplicaFiles};
-use crate::store::Disk;
 use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::History;
 use crate::store::part_hash::HashMethod;
 use crate::store::slabs::Limits;
 use crate::store::slabs::tests::opened_at;
 use crate::store::slot_io::tests::{Running, wait};
+use crate::store::{ChunkStore, Disk};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use spline_disk::{Access, AccessKind, DiskQueue};
@@ -24,6 +24,7 @@ use spline_types::ClusterLevel;
 use spline_types::{
     ChunkCommand, ChunkIndex, ChunkOp, ChunkRange, CopysetId, Epoch, Era, View, VolumeId,
 };
+use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -426,6 +427,19 @@ async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_that_a_transfer_replaces_during_a_scrub_is_hashed_again() {
+    let (parts, method) = (Parts::from_iter([0]), HashMethod::Sha256);
+    replace_during(async |store, id| store.hashes(id, parts, method).await.expect("reads")).await;
+}
+
+/// Else the peer repairs its block with zeros.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunk_that_a_transfer_replaces_while_a_peer_reads_it_is_read_again() {
+    let first_byte = ChunkRange::new(0, 1).expect("inside");
+    replace_during(async |store, id| store.read(id, first_byte).await.expect("reads")).await;
+}
+
+/// Installs a transfer while `look` waits for the disk. It must then find what the sender has.
+async fn replace_during<T: PartialEq + Debug>(look: impl AsyncFn(&ChunkStore, MapId) -> T) {
     let next_read = Arc::new(Mutex::new(None::<oneshot::Receiver<()>>));
     let stall = Arc::clone(&next_read);
     let faults = move |Access { kind, bytes, .. }| {
@@ -446,17 +460,16 @@ async fn a_chunk_that_a_transfer_replaces_during_a_scrub_is_hashed_again() {
     from.apply(&log).await;
 
     let [theirs, ours] = [&from, &to].map(|it| Arc::clone(&it.machine.shared));
-    let (id, parts, method) = (ours.store.keys()[0], Parts::from_iter([0]), HashMethod::Sha256);
+    let id = ours.store.keys()[0];
     let (resume, resumed) = oneshot::channel();
     *next_read.lock().expect("no panic") = Some(resumed);
-    let mut hashes = Box::pin(ours.store.hashes(id, parts, method));
-    assert!(futures_util::FutureExt::now_or_never(hashes.as_mut()).is_none());
+    let mut found = Box::pin(look(&ours.store, id));
+    assert!(futures_util::FutureExt::now_or_never(found.as_mut()).is_none());
     assert!(next_read.lock().expect("no panic").is_none(), "its read has begun");
 
     to.receive(from.source().await, usize::MAX).await.expect("installs");
     resume.send(()).expect("waits");
-    let expected = theirs.store.hashes(id, parts, method).await.expect("reads");
-    assert_eq!(hashes.await.expect("reads"), expected);
+    assert_eq!(found.await, look(&theirs.store, id).await);
 }
 
 #[tokio::test]
