@@ -10,18 +10,19 @@
 //! block that a vote has left undecided: the sender may have lost the write that the receiver
 //! lacks.
 //!
-//! A receiver that has restarted may have the block only in its log, which the transfer replaces.
+//! A receiver that has restarted may have the block, or parts of it, only in its log, which the
+//! transfer replaces.
 
 use super::manifest::Entry;
 use crate::state_machine::Shared;
-use crate::state_machine::command::Command;
+use crate::state_machine::command::{Command, fits};
 use crate::store::StoreError;
 use crate::store::checksum::{BlockId, DAMAGED, SumKind, ZERO_BLOCK};
 use crate::store::chunk::PIECE_BLOCKS;
 use crate::store::chunk_map::{PART_BLOCKS, part_of};
 use bytes::Bytes;
 use spline_raft::LogCommand;
-use spline_types::ChunkId;
+use spline_types::{ChunkId, CloneBitmap};
 use std::collections::BTreeMap;
 
 const BLOCK: usize = ZERO_BLOCK.len();
@@ -40,6 +41,17 @@ struct Version {
     bytes: Bytes,
 }
 
+/// A block that has arrived damaged.
+struct Wanted {
+    sent: Version,
+    /// Its place in the item.
+    number: usize,
+    /// The receiver's bytes, as far as its log has been looked at.
+    bytes: Vec<u8>,
+    /// The checksum of these bytes, once they are known to be the version that was to be sent.
+    proven: Option<u32>,
+}
+
 impl ItemBlocks {
     /// Replaces damaged blocks by sound ones of this replica. Returns those that stay damaged.
     pub(super) async fn rescue(
@@ -47,94 +59,97 @@ impl ItemBlocks {
         shared: &Shared,
         entry: &Entry,
     ) -> Result<Vec<u32>, StoreError> {
-        let likely = SumKind::at(shared.level());
-        let mut damaged = BTreeMap::new();
-        let mut patched = None;
-        for (number, (block, sum)) in self.sums.iter_mut().enumerate() {
+        let (chunk, likely) = (entry.id.chunk, SumKind::at(shared.level()));
+        let mut wanted = BTreeMap::new();
+        for (number, &(block, sum)) in self.sums.iter().enumerate() {
             let range = number * BLOCK..(number + 1) * BLOCK;
-            let id = BlockId::of_chunk(entry.id.chunk, *block);
-            if id.check(&self.data[range.clone()], *sum, likely).is_some() {
-                continue;
+            let id = BlockId::of_chunk(chunk, block);
+            if id.check(&self.data[range.clone()], sum, likely).is_none() {
+                let sent = Version { sum, bytes: self.data.slice(range) };
+                wanted.insert(block, Wanted::in_store(shared, entry, block, number, sent).await?);
             }
+        }
+        if wanted.is_empty() {
+            return Ok(Vec::new());
+        }
 
-            let sent = Version { sum: *sum, bytes: self.data.slice(range.clone()) };
-            let Some(own) = own_version(shared, entry, *block, &sent).await? else {
-                damaged.insert(*block, number);
-                continue;
-            };
-            patched.get_or_insert_with(|| self.data.to_vec())[range].copy_from_slice(&own.bytes);
-            *sum = own.sum;
+        let can_be_proven = |block: &Wanted| block.proven.is_none() && block.sent.sum != DAMAGED;
+        if let Some(log) = shared.unapplied.get().filter(|_| wanted.values().any(can_be_proven)) {
+            log.for_each(|logged| apply(logged, chunk, &mut wanted)).await;
+        }
+
+        let mut data = self.data.to_vec();
+        wanted.retain(|_, Wanted { number, bytes, proven, .. }| {
+            let Some(sum) = *proven else { return true };
+            data[*number * BLOCK..][..BLOCK].copy_from_slice(bytes);
+            self.sums[*number].1 = sum;
             shared.metrics.rescued.inc();
-        }
-
-        let is_any_known = damaged.values().any(|number| self.sums[*number].1 != DAMAGED);
-        if is_any_known && let Some(log) = shared.unapplied.get() {
-            let chunk = entry.id.chunk;
-            let take = |logged: &LogCommand| {
-                damaged.retain(|block, number| {
-                    let id = BlockId::of_chunk(chunk, *block);
-                    let is_right =
-                        |bytes: &&[u8]| id.sum(SumKind::Seeded, bytes) == self.sums[*number].1;
-                    let Some(bytes) = logged_block(logged, chunk, *block).filter(is_right) else {
-                        return true;
-                    };
-                    let all = patched.get_or_insert_with(|| self.data.to_vec());
-                    all[*number * BLOCK..][..BLOCK].copy_from_slice(bytes);
-                    shared.metrics.rescued.inc();
-                    false
-                });
-            };
-            log.for_each(take).await;
-        }
-
-        if let Some(patched) = patched {
-            self.data = patched.into();
-        }
-        Ok(damaged.into_keys().collect())
+            false
+        });
+        self.data = data.into();
+        Ok(wanted.into_keys().collect())
     }
 }
 
-/// The bytes that a command writes to a block, if it writes all of it.
-fn logged_block(logged: &LogCommand, chunk: ChunkId, block: u32) -> Option<&[u8]> {
-    let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return None };
-    if command.chunk != chunk {
-        return None;
+/// Applies a logged change to the blocks that are not proven yet. It may not be committed, so only
+/// a seeded checksum proves the result.
+fn apply(logged: &LogCommand, chunk: ChunkId, wanted: &mut BTreeMap<u32, Wanted>) {
+    let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return };
+    if command.chunk != chunk || !fits(&command, logged.payload.len()) {
+        return;
     }
-    let at = (block as usize * BLOCK).checked_sub(command.range.offset() as usize)?;
-    logged.payload.get(at..at + BLOCK)
+
+    let changed = command.range.offset() as usize..command.range.end() as usize;
+    let touched = wanted.range_mut(CloneBitmap::blocks_of(command.range));
+    for (&block, wanted) in touched.filter(|(_, wanted)| wanted.proven.is_none()) {
+        let start = block as usize * BLOCK;
+        let (from, to) = (changed.start.max(start), changed.end.min(start + BLOCK));
+        let part = &mut wanted.bytes[from - start..to - start];
+        match logged.payload.get(from - changed.start..to - changed.start) {
+            Some(written) => part.copy_from_slice(written),
+            None => part.fill(0),
+        }
+
+        let sum = BlockId::of_chunk(chunk, block).sum(SumKind::Seeded, &wanted.bytes);
+        wanted.proven = (sum == wanted.sent.sum).then_some(sum);
+    }
 }
 
-/// Returns this replica's block, if it is sound and is the version that was to be sent.
-async fn own_version(
-    shared: &Shared,
-    entry: &Entry,
-    block: u32,
-    sent: &Version,
-) -> Result<Option<Version>, StoreError> {
-    let bit = 1 << (block % PART_BLOCKS);
-    let loan =
-        entry.loans.iter().find(|loan| loan.part == part_of(block) && loan.blocks & bit != 0);
-    let wanted = loan.map_or(entry.id, |loan| loan.map);
+impl Wanted {
+    /// Starts with the block that this replica has stored.
+    async fn in_store(
+        shared: &Shared,
+        entry: &Entry,
+        block: u32,
+        number: usize,
+        sent: Version,
+    ) -> Result<Self, StoreError> {
+        let bit = 1 << (block % PART_BLOCKS);
+        let loan =
+            entry.loans.iter().find(|loan| loan.part == part_of(block) && loan.blocks & bit != 0);
+        let map = loan.map_or(entry.id, |loan| loan.map);
+        let hole = Self { sent, number, bytes: ZERO_BLOCK.to_vec(), proven: None };
 
-    // A map that is not kept here yet stems from the living one.
-    let store = &shared.store;
-    let Some(chunk) = store.get(wanted).or_else(|| store.get(wanted.chunk)) else {
-        return Ok(None);
-    };
-    let applied = shared.freshness().applied;
-    let mut found = chunk.export(block..block + 1).await?;
-    let (Some((_, sum)), Some(bytes), false) =
-        (found.sums.pop(), found.data.pop(), found.has_damage)
-    else {
-        return Ok(None);
-    };
+        // A map that is not kept here yet stems from the living one.
+        let store = &shared.store;
+        let Some(chunk) = store.get(map).or_else(|| store.get(map.chunk)) else { return Ok(hole) };
+        let applied = shared.freshness().applied;
+        let mut found = chunk.export(block..block + 1).await?;
+        let Some(((_, sum), bytes)) = found.sums.pop().zip(found.data.pop()) else {
+            return Ok(hole);
+        };
 
-    let piece = (block / PIECE_BLOCKS) as usize;
-    let is_unchanged =
-        chunk.key().is_kept() || entry.changed.is_some_and(|changed| changed[piece] <= applied);
-    let seeded = BlockId::of_chunk(wanted.chunk, block).sum(SumKind::Seeded, &bytes);
-    // Zeros are also sent for a block that cannot be read.
-    let is_equal = sent.sum == DAMAGED && sent.bytes == bytes && bytes != ZERO_BLOCK[..];
-    let is_right = is_unchanged || seeded == sent.sum || is_equal;
-    Ok(is_right.then_some(Version { sum, bytes }))
+        let (sent, piece) = (&hole.sent, (block / PIECE_BLOCKS) as usize);
+        let is_unchanged =
+            chunk.key().is_kept() || entry.changed.is_some_and(|changed| changed[piece] <= applied);
+        // Zeros are also sent for a block that cannot be read.
+        let is_equal = sent.sum == DAMAGED && sent.bytes == bytes && bytes != ZERO_BLOCK[..];
+        let seeded = BlockId::of_chunk(map.chunk, block).sum(SumKind::Seeded, &bytes);
+        let proven = if seeded == sent.sum {
+            Some(seeded)
+        } else {
+            (!found.has_damage && (is_unchanged || is_equal)).then_some(sum)
+        };
+        Ok(Self { bytes: bytes.to_vec(), proven, ..hole })
+    }
 }
