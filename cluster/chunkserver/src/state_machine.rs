@@ -131,6 +131,8 @@ pub struct Shared {
     pub write_waits: AtomicBool,
     /// Told when maps were removed, whose slots a checkpoint would free.
     pub freed: tokio::sync::Notify,
+    /// Told when blocks without a checksum were repaired. Only a checkpoint makes that durable.
+    pub restored: tokio::sync::Notify,
     /// Told when a checkpoint has become durable.
     pub checkpointed: tokio::sync::Notify,
     /// Cancelled when the copyset stops.
@@ -184,6 +186,7 @@ impl Shared {
             starved: AtomicBool::default(),
             write_waits: AtomicBool::default(),
             freed: tokio::sync::Notify::new(),
+            restored: tokio::sync::Notify::new(),
             checkpointed: tokio::sync::Notify::new(),
             stop: CancellationToken::new(),
             metrics,
@@ -271,6 +274,11 @@ impl Shared {
     /// For each piece of a chunk, an index after which it has not changed on this replica.
     pub fn changed(&self, chunk: ChunkId) -> PieceIndexes {
         self.freshness().here(chunk)
+    }
+
+    /// An index after which each entry has given its blocks seeded checksums.
+    pub fn last_crc_write(&self) -> u64 {
+        self.freshness().crc_written
     }
 
     /// Whether a block of a map is certainly as it was after the entry `index`, and in its slot if

@@ -361,6 +361,18 @@ mod sick_disks {
         reach_in(&[1729], &["fault.LostWrite"]);
     }
 
+    /// The leader is killed soon after a repair, and both peers then need a transfer.
+    #[test]
+    fn a_repair_survives_a_kill() {
+        reach_in(&[1866], &["fault.BadSector", "path.repair"]);
+    }
+
+    /// Its blocks were written before the level was raised.
+    #[test]
+    fn a_peer_that_lags_repairs_blocks_with_old_checksums() {
+        reach_in(&[1956], &["ending.LostDiskAndLaggard"]);
+    }
+
     /// A leader cannot send a large write that is not committed.
     #[test]
     fn damaged_writes_in_several_logs_do_not_cost_the_quorum() {

@@ -128,10 +128,12 @@ impl Copyset {
             repair::repair_outgoing(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let retrying =
             repair::repair_known(Arc::clone(&shared), group.clone(), Arc::clone(&server));
+        let saving = repair::save_repairs(Arc::clone(&shared), group.clone());
         let freeing = freeing::run(Arc::clone(&shared), group.clone(), Arc::clone(&server));
         let stop = shared.stop.clone();
         tokio::spawn(async move {
-            let tasks = futures_util::future::join4(restoring, repairing, retrying, freeing);
+            let tasks =
+                futures_util::future::join5(restoring, repairing, retrying, saving, freeing);
             stop.run_until_cancelled(tasks).await
         });
         Self {

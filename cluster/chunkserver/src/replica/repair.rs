@@ -11,10 +11,14 @@
 //! - when it has answered, it has begun no entry that this replica has not applied;
 //! - meanwhile no part of the block was written here.
 //!
-//! The checksum is a second test. It is not known if the block was damaged when a part of it was
-//! written, or if its slab is missing. If no peer passes that test but one has the very bytes that
-//! are here, it is the checksum that gets repaired. Otherwise block and checksum are both repaired,
-//! if the peers that have answered agree. One is enough only if no other can answer later.
+//! A peer that lags may have the last sound copy. Its block is taken if the checksum does prove the
+//! version: it is seeded, or no entry that the peer lacks has written a CRC.
+//!
+//! Otherwise the checksum is a second test. It is not known if the block was damaged when a part of
+//! it was written, or if its slab is missing. If no peer passes that test but one has the very
+//! bytes that are here, it is the checksum that gets repaired. Otherwise block and checksum are
+//! both repaired, if the peers that have answered agree. One is enough only if no other can answer
+//! later.
 //!
 //! A map that snapshots keep is repaired from the peer's map with the same key. Where another map
 //! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
@@ -24,13 +28,13 @@ mod background;
 mod hashes;
 mod transfer_repair;
 
-pub use background::repair_known;
+pub use background::{repair_known, save_repairs};
 pub use hashes::{HashRequest, Hashes};
 pub use transfer_repair::repair_outgoing;
 
 use crate::replica::server_state::ServerState;
 use crate::state_machine::Shared;
-use crate::store::checksum::crc32c;
+use crate::store::checksum::{SumKind, crc32c};
 use crate::store::chunk::Proof;
 use crate::store::chunk_map::{PARTS, parts_of};
 use crate::store::known_damage::BlockState;
@@ -561,8 +565,30 @@ impl Damage<'_> {
         is_unknown: bool,
     ) -> Result<PeerBlocks, RepairFailure> {
         let there = || progress_of(self.shared, peer, self.chunk.key());
-        catch_up(begun, patience, there).await?;
+        match catch_up(begun, patience, there).await {
+            Ok(()) => self.fetch_now(peer, is_unknown).await,
+            Err(RepairFailure::NotYet) if !is_unknown => {
+                self.fetch_proven(peer).await.ok_or(RepairFailure::NotYet)
+            }
+            Err(failure) => Err(failure),
+        }
+    }
 
+    /// Returns the block of a peer that lags, if it is certainly the version that is wanted.
+    async fn fetch_proven(&self, peer: &Caller) -> Option<PeerBlocks> {
+        let applied = progress_of(self.shared, peer, self.chunk.key()).await.ok()?.applied;
+        let copy = self.fetch_now(peer, false).await.ok()?;
+        let kind = self.chunk.matching_kind(self.block, &copy.bytes).await.ok()??;
+        (kind == SumKind::Seeded || self.shared.last_crc_write() <= applied).then_some(copy)
+    }
+
+    /// Returns the block as a peer has it now, once this replica has applied as much.
+    async fn fetch_now(
+        &self,
+        peer: &Caller,
+        is_unknown: bool,
+    ) -> Result<PeerBlocks, RepairFailure> {
+        let there = || progress_of(self.shared, peer, self.chunk.key());
         let at = self.block * CHUNK_BLOCK_BYTES;
         // The peer may have damage in another block of the piece. Then only this block is
         // requested.
@@ -587,6 +613,9 @@ impl Damage<'_> {
             return self.chunk.repair(self.block, &bytes, Proof::Checksum).await.map(usize::from);
         }
         let restored = restore_sharing(self.shared, &self.chunk, first, &bytes).await?;
+        if restored > 0 {
+            self.shared.restored.notify_one();
+        }
         Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { restored.max(1) })
     }
 

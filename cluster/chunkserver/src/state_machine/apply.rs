@@ -10,7 +10,7 @@ use crate::state_machine::command::{
 };
 use crate::state_machine::fence::FenceTable;
 use crate::state_machine::fence::eras::LivingSnapshots;
-use crate::store::checksum::UNDECIDED;
+use crate::store::checksum::{SumKind, UNDECIDED};
 use crate::store::chunk_map::parts_of;
 use crate::store::chunk_store::{Change, NewStripe, PartsInSlots, Steps};
 use crate::store::stripe::StripeId;
@@ -139,7 +139,18 @@ impl CopysetMachine {
                 format!("log entry is not a command: {why} position={position}"),
             )
         };
-        match Command::decode(&logged.meta).map_err(invalid)? {
+        let command = Command::decode(&logged.meta).map_err(invalid)?;
+        let may_write_crcs = match command {
+            Command::Chunk(_) | Command::Fill { .. } => sum_kind(&logged.meta) == SumKind::Crc,
+            Command::RollBack { .. } => true,
+            _ => false,
+        };
+        // Below that level, a repair may give the entry's blocks CRCs.
+        if may_write_crcs || self.shared.level() < Level::SEEDED_CHECKSUMS {
+            self.shared.freshness().crc_written = position.index;
+        }
+
+        match command {
             Command::Chunk(command) => self.change(position.index, command, logged).await,
             Command::Fence { volume, epoch } => {
                 Ok(self.fence(|fence| fence.advance(volume, epoch)))

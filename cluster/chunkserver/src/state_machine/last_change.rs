@@ -29,6 +29,8 @@ pub struct Freshness {
     pub applied: u64,
     /// No later entry has moved blocks from slots to a stripe. That changes no piece.
     pub coded: u64,
+    /// No later entry has put blocks with CRCs into a living map.
+    pub crc_written: u64,
     chunks: BTreeMap<ChunkId, PieceIndexes>,
 }
 
@@ -36,7 +38,13 @@ impl Freshness {
     /// The freshness of a state that comes from a checkpoint or a replica transfer at this index,
     /// as far as it is `known`.
     pub fn since(index: u64, known: impl Iterator<Item = (ChunkId, PieceIndexes)>) -> Self {
-        Self { since: index, applied: index, coded: index, chunks: known.collect() }
+        Self {
+            since: index,
+            applied: index,
+            coded: index,
+            crc_written: index,
+            chunks: known.collect(),
+        }
     }
 
     /// Returns what a checkpoint keeps of these chunks.

@@ -420,6 +420,19 @@ impl Chunk {
         Ok(state.is_unknown(block, self.sums(&state.map, block..block + 1)?[0]))
     }
 
+    /// Returns the kind by which `bytes` match the checksum of a block, if they do.
+    ///
+    /// # Errors
+    /// If its checksum can not be read.
+    pub async fn matching_kind(
+        &self,
+        block: u32,
+        bytes: &[u8],
+    ) -> Result<Option<SumKind>, StoreError> {
+        let sums = self.io.retry(|| self.sums(&self.shared().map, block..block + 1)).await?;
+        Ok(self.check(block, bytes, &sums))
+    }
+
     /// Returns a digest of the checksums; `None` if that is not known of every block.
     ///
     /// # Errors

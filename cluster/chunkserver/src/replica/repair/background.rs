@@ -28,6 +28,8 @@ const LOOK_PAUSE: Duration = Duration::from_millis(20);
 const RETRY: Duration = Duration::from_secs(2);
 /// How often they are asked for blocks that none of them had. Reading a bad sector is slow.
 const LOST_RETRY: Duration = Duration::from_secs(60);
+/// Least time between two checkpoints for repairs. A lost slab needs a thousand repairs.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A chunk when its damaged blocks were last looked at.
 struct Look {
@@ -63,6 +65,18 @@ pub async fn repair_known(shared: Arc<Shared>, group: Group, server: Arc<ServerS
         } else {
             noted.await;
         }
+    }
+}
+
+/// Makes repairs durable. A restart would otherwise bring the damage back, and by then the peers
+/// may lag. Runs until the replica has stopped.
+pub async fn save_repairs(shared: Arc<Shared>, group: Group) {
+    loop {
+        shared.restored.notified().await;
+        if group.save().await.is_err() {
+            return;
+        }
+        sleep(SAVE_PAUSE).await;
     }
 }
 
