@@ -218,6 +218,10 @@ impl Copyset {
             }
             ChunkOp::Peek => {
                 let answer = Box::pin(self.answer_peek(&command, &payload)).await?;
+                // The chunks of a replica that was removed meanwhile read as empty.
+                if self.shared.stop.is_cancelled() {
+                    return Err(Fault::Unavailable(Unavailable::Unreachable));
+                }
                 Ok(Outcome::Data(vec![answer]))
             }
             ChunkOp::Changes | ChunkOp::Diff => Box::pin(self.changes(command, payload)).await,

@@ -11,14 +11,14 @@
 //! - when it has answered, it has begun no entry that this replica has not applied;
 //! - meanwhile no part of the block was written here.
 //!
-//! A peer that lags may have the last sound copy. Its block is taken if the checksum does prove the
-//! version: it is seeded, or no entry that the peer lacks has written a CRC.
+//! The checksum is a second test. It is not known if the block was damaged when a part of it was
+//! written, or if its slab is missing. If no peer passes that test but one has the very bytes that
+//! are here, it is the checksum that gets repaired. Otherwise block and checksum are both repaired,
+//! if the peers that have answered agree. One is enough only if no other can answer later.
 //!
-//! Otherwise the checksum is a second test. It is not known if the block was damaged when a part of
-//! it was written, or if its slab is missing. If no peer passes that test but one has the very
-//! bytes that are here, it is the checksum that gets repaired. Otherwise block and checksum are
-//! both repaired, if the peers that have answered agree. One is enough only if no other can answer
-//! later.
+//! If no peer in the same state has the block, the receiver of a replica transfer may have the last
+//! sound copy, which the transfer would replace. That copy is taken if it matches a checksum that
+//! names one version: a seeded one, or a CRC if no entry that the receiver lacks has written a CRC.
 //!
 //! A map that snapshots keep is repaired from the peer's map with the same key. Where another map
 //! of the chunk has the same bytes already, its slot is shared again, so that a lost slab comes
@@ -537,6 +537,16 @@ impl Damage<'_> {
             }
         }
 
+        let is_last_resort = refused.is_empty() && !is_unknown && !is_early;
+        for &peer in receivers.iter().filter(|_| is_last_resort) {
+            if let Some(copy) = self.fetch_proven(server, peer).await
+                && self.chunk.repair(block, &copy.bytes, Proof::Checksum).await?
+            {
+                self.report(1, peer);
+                return Ok(Ok(()));
+            }
+        }
+
         // A guest may have written or discarded it meanwhile.
         if self.chunk.verify(block..block + 1).await?.is_empty() {
             return Ok(Ok(()));
@@ -565,17 +575,13 @@ impl Damage<'_> {
         is_unknown: bool,
     ) -> Result<PeerBlocks, RepairFailure> {
         let there = || progress_of(self.shared, peer, self.chunk.key());
-        match catch_up(begun, patience, there).await {
-            Ok(()) => self.fetch_now(peer, is_unknown).await,
-            Err(RepairFailure::NotYet) if !is_unknown => {
-                self.fetch_proven(peer).await.ok_or(RepairFailure::NotYet)
-            }
-            Err(failure) => Err(failure),
-        }
+        catch_up(begun, patience, there).await?;
+        self.fetch_now(peer, is_unknown).await
     }
 
-    /// Returns the block of a peer that lags, if it is certainly the version that is wanted.
-    async fn fetch_proven(&self, peer: &Caller) -> Option<PeerBlocks> {
+    /// Returns the block of a peer that lags, if it is the version that the checksum here names.
+    async fn fetch_proven(&self, server: &ServerState, peer: NodeId) -> Option<PeerBlocks> {
+        let peer = &server.caller(peer)?;
         let applied = progress_of(self.shared, peer, self.chunk.key()).await.ok()?.applied;
         let copy = self.fetch_now(peer, false).await.ok()?;
         let kind = self.chunk.matching_kind(self.block, &copy.bytes).await.ok()??;
@@ -612,10 +618,12 @@ impl Damage<'_> {
         if !is_unknown {
             return self.chunk.repair(self.block, &bytes, Proof::Checksum).await.map(usize::from);
         }
-        let restored = restore_sharing(self.shared, &self.chunk, first, &bytes).await?;
-        if restored > 0 {
+        let restored = restore_sharing(self.shared, &self.chunk, first, &bytes).await;
+        // A failure may come after some blocks were restored.
+        if !matches!(restored, Ok(0)) {
             self.shared.restored.notify_one();
         }
+        let restored = restored?;
         Ok(if self.chunk.is_unknown(self.block).await? { 0 } else { restored.max(1) })
     }
 

@@ -276,7 +276,7 @@ fn slots_without_header(error: io::Error, path: &Path, first: u32, bytes: u64) -
     }
 
     let path = path.display();
-    tracing::warn!(%error, %path, "cannot read the header of a slab; check the disk");
+    tracing::warn!(%error, %path, "the header of a slab is damaged; check the disk, and run spline cluster scrub");
     Ok(slots)
 }
 

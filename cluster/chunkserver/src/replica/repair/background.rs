@@ -73,7 +73,8 @@ pub async fn repair_known(shared: Arc<Shared>, group: Group, server: Arc<ServerS
 pub async fn save_repairs(shared: Arc<Shared>, group: Group) {
     loop {
         shared.restored.notified().await;
-        if group.save().await.is_err() {
+        // The first call may only wait for a checkpoint that began before the repair.
+        if group.save().await.is_err() || group.save().await.is_err() {
             return;
         }
         sleep(SAVE_PAUSE).await;
