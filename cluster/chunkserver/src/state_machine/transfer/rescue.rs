@@ -5,9 +5,10 @@
 //! `repair_never_loses`.
 //!
 //! The receiver lags, so its block may be an older version. It is the right one if the manifest
-//! shows no change of its piece, or if it matches the seeded checksum that was sent. A CRC proves
-//! nothing. If the sender has lost the checksum, equal bytes are enough. That does not hold for a
-//! block that a vote has left undecided: the sender may have lost the write that the receiver
+//! shows no change of its piece, or if it matches the seeded checksum that was sent. One bit of
+//! that checksum may be wrong: another version comes so close once in 130 million cases. A CRC
+//! proves nothing. If the sender has lost the checksum, equal bytes are enough. That does not hold
+//! for a block that a vote has left undecided: the sender may have lost the write that the receiver
 //! lacks.
 //!
 //! A receiver that has restarted may have the block, or parts of it, only in its log, which the
@@ -145,10 +146,11 @@ impl Wanted {
         // Zeros are also sent for a block that cannot be read.
         let is_equal = sent.sum == DAMAGED && sent.bytes == bytes && bytes != ZERO_BLOCK[..];
         let seeded = BlockId::of_chunk(map.chunk, block).sum(SumKind::Seeded, &bytes);
+        let is_one_bit_off = (seeded ^ sent.sum).is_power_of_two();
         let proven = if seeded == sent.sum {
             Some(seeded)
         } else {
-            (!found.has_damage && (is_unchanged || is_equal)).then_some(sum)
+            (!found.has_damage && (is_unchanged || is_equal || is_one_bit_off)).then_some(sum)
         };
         Ok(Self { bytes: bytes.to_vec(), proven, ..hole })
     }

@@ -9,6 +9,7 @@ use crate::metrics::Metrics;
 use crate::state_machine::command::{Command, encode_eras};
 use crate::state_machine::tests::{at, write_at};
 use crate::state_machine::{CopysetMachine, ReplicaFiles};
+use crate::store::checksum::{BlockId, SumKind};
 use crate::store::chunk_map::{Map, Parts, Slot};
 use crate::store::map_history::History;
 use crate::store::part_hash::HashMethod;
@@ -429,6 +430,26 @@ async fn an_item_that_comes_alone_is_written_in_shorter_requests() {
 async fn a_chunk_that_a_transfer_replaces_during_a_scrub_is_hashed_again() {
     let (parts, method) = (Parts::from_iter([0]), HashMethod::Sha256);
     replace_during(async |store, id| store.hashes(id, parts, method).await.expect("reads")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_receiver_keeps_its_block_if_one_bit_of_the_senders_checksum_is_wrong() {
+    for (wrong_bits, is_kept) in [(0b10, true), (0b11, false)] {
+        let (mut log, mut from, mut to) = (Log::default(), Replica::new(), Replica::new());
+        log.add(1, Event::Change(ChunkOp::Write, 0));
+        to.apply(&log).await;
+        log.add(1, Event::Change(ChunkOp::Write, 1));
+        from.apply(&log).await;
+
+        let [theirs, ours] = [&from, &to].map(|it| Arc::clone(&it.machine.shared));
+        let (id, block) = (ours.store.keys()[0], ChunkRange::new(0, 4096).expect("inside"));
+        let sum = BlockId::of_chunk(id.chunk, 0).sum(SumKind::Seeded, &log.entries[0].payload);
+        let chunk = theirs.store.get(id).expect("exists");
+        chunk.expect_sum(0, sum ^ wrong_bits).expect("is in memory");
+
+        to.receive(from.source().await, usize::MAX).await.expect("installs");
+        assert_eq!(ours.store.read(id, block).await.is_ok(), is_kept, "{wrong_bits:#b}");
+    }
 }
 
 /// Else the peer repairs its block with zeros.
