@@ -34,7 +34,7 @@ pub(crate) use totals::StoredBytes;
 
 use super::chunk::{Changes, Chunk, DamagedBlock, PartHash, WriteMode};
 use super::chunk_map::{Map, Parts, Slot};
-use super::known_damage::KnownDamage;
+use super::known_damage::{BlockState, KnownDamage};
 use super::map_history::MapId;
 use super::part_hash::HashMethod;
 use super::slot_io::Page;
@@ -283,6 +283,8 @@ impl ChunkStore {
         };
         if let Err(StoreError::Corrupt { block, chunk: id }) = &read {
             self.disk.damaged.inc();
+            // Reads of a follower and of peers repair nothing themselves.
+            self.damage().note(id.chunk, *block, BlockState::Suspected);
             tracing::error!(
                 chunk = %id,
                 block,

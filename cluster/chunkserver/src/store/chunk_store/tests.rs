@@ -560,7 +560,7 @@ fn a_damaged_header_costs_no_block_and_does_not_keep_the_server_from_starting() 
 }
 
 #[test]
-fn a_wrong_checksum_on_the_disk_is_found() {
+fn a_read_finds_a_wrong_checksum_on_the_disk_and_has_its_block_repaired() {
     let mut bench = Bench::written(8192, 7);
     let maps = bench.checkpoint();
     let (_, slot) = maps[&id().into()].slots().next().expect("a slot");
@@ -569,6 +569,8 @@ fn a_wrong_checksum_on_the_disk_is_found() {
 
     bench.crash(&maps);
     assert_eq!(wait(bench.chunk().verify(0..2)).expect("reads"), [0]);
+    assert!(bench.read(0, 8192).is_err());
+    assert_eq!(Vec::from_iter(bench.store.damage().all().into_keys()), [(id(), 0)]);
 }
 
 #[test]
