@@ -118,7 +118,7 @@ declare_metrics! {
         pub outvoted: Counter
             => "blocks_outvoted", "blocks here that differed from the majority of replicas";
         pub rescued: Counter
-            => "blocks_rescued", "sound blocks kept in place of damaged ones of a replica transfer";
+            => "blocks_rescued", "damaged blocks of a replica transfer that the receiver had sound";
         pub old_checksum_bytes: Gauge
             => "old_checksum_bytes", "replicated data that may still have checksums of level 7";
         pub lost_chunks: Counter => "lost_chunks", "chunks with parts missing at a start";

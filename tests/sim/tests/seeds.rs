@@ -348,17 +348,17 @@ mod sick_disks {
         reach_in(&[15, 22, 4, 5], &["path.moved_shard_bytes", "check.lost_block_is_reported"]);
     }
 
-    /// `sound-block-replaced`
     #[test]
     fn a_transfer_keeps_the_last_sound_copy() {
         let seeds = [209, 233, 207, 243, 45, 53, 63, 64, 165, 253];
         reach_in(&seeds, &["ending.LostDiskAndLaggard", "path.rescued_block"]);
     }
 
-    /// The receiver has restarted, and has the last sound copy in its log.
+    /// `sound-block-replaced`
     #[test]
-    fn a_transfer_keeps_a_sound_block_that_is_not_applied() {
+    fn a_receiver_keeps_a_sound_block_that_its_sender_cannot_take() {
         reach_in(&[1729], &["fault.LostWrite"]);
+        reach_in(&[1407], &["path.rescued_block"]);
     }
 
     /// The leader is killed soon after a repair, and both peers then need a transfer.

@@ -542,6 +542,7 @@ impl Damage<'_> {
             if let Some(copy) = self.fetch_proven(server, peer).await
                 && self.chunk.repair(block, &copy.bytes, Proof::Checksum).await?
             {
+                self.shared.metrics.rescued.inc();
                 self.report(1, peer);
                 return Ok(Ok(()));
             }
