@@ -42,8 +42,8 @@ struct Version {
     bytes: Bytes,
 }
 
-/// A block that has arrived damaged.
-struct Wanted {
+/// What the receiver has of a block that has arrived damaged.
+struct Candidate {
     sent: Version,
     /// Its place in the item.
     number: usize,
@@ -61,26 +61,28 @@ impl ItemBlocks {
         entry: &Entry,
     ) -> Result<Vec<u32>, StoreError> {
         let (chunk, likely) = (entry.id.chunk, SumKind::at(shared.level()));
-        let mut wanted = BTreeMap::new();
+        let mut candidates = BTreeMap::new();
         for (number, &(block, sum)) in self.sums.iter().enumerate() {
             let range = number * BLOCK..(number + 1) * BLOCK;
             let id = BlockId::of_chunk(chunk, block);
             if id.check(&self.data[range.clone()], sum, likely).is_none() {
                 let sent = Version { sum, bytes: self.data.slice(range) };
-                wanted.insert(block, Wanted::in_store(shared, entry, block, number, sent).await?);
+                candidates
+                    .insert(block, Candidate::in_store(shared, entry, block, number, sent).await?);
             }
         }
-        if wanted.is_empty() {
+        if candidates.is_empty() {
             return Ok(Vec::new());
         }
 
-        let can_be_proven = |block: &Wanted| block.proven.is_none() && block.sent.sum != DAMAGED;
-        if let Some(log) = shared.unapplied.get().filter(|_| wanted.values().any(can_be_proven)) {
-            log.for_each(|logged| apply(logged, chunk, &mut wanted)).await;
+        let can_be_proven = |block: &Candidate| block.proven.is_none() && block.sent.sum != DAMAGED;
+        if let Some(log) = shared.unapplied.get().filter(|_| candidates.values().any(can_be_proven))
+        {
+            log.for_each(|logged| apply(logged, chunk, &mut candidates)).await;
         }
 
         let mut data = self.data.to_vec();
-        wanted.retain(|_, Wanted { number, bytes, proven, .. }| {
+        candidates.retain(|_, Candidate { number, bytes, proven, .. }| {
             let Some(sum) = *proven else { return true };
             data[*number * BLOCK..][..BLOCK].copy_from_slice(bytes);
             self.sums[*number].1 = sum;
@@ -88,35 +90,35 @@ impl ItemBlocks {
             false
         });
         self.data = data.into();
-        Ok(wanted.into_keys().collect())
+        Ok(candidates.into_keys().collect())
     }
 }
 
 /// Applies a logged change to the blocks that are not proven yet. It may not be committed, so only
 /// a seeded checksum proves the result.
-fn apply(logged: &LogCommand, chunk: ChunkId, wanted: &mut BTreeMap<u32, Wanted>) {
+fn apply(logged: &LogCommand, chunk: ChunkId, candidates: &mut BTreeMap<u32, Candidate>) {
     let Ok(Command::Chunk(command)) = Command::decode(&logged.meta) else { return };
     if command.chunk != chunk || !fits(&command, logged.payload.len()) {
         return;
     }
 
     let changed = command.range.offset() as usize..command.range.end() as usize;
-    let touched = wanted.range_mut(CloneBitmap::blocks_of(command.range));
-    for (&block, wanted) in touched.filter(|(_, wanted)| wanted.proven.is_none()) {
+    let touched = candidates.range_mut(CloneBitmap::blocks_of(command.range));
+    for (&block, candidate) in touched.filter(|(_, candidate)| candidate.proven.is_none()) {
         let start = block as usize * BLOCK;
         let (from, to) = (changed.start.max(start), changed.end.min(start + BLOCK));
-        let part = &mut wanted.bytes[from - start..to - start];
+        let part = &mut candidate.bytes[from - start..to - start];
         match logged.payload.get(from - changed.start..to - changed.start) {
             Some(written) => part.copy_from_slice(written),
             None => part.fill(0),
         }
 
-        let sum = BlockId::of_chunk(chunk, block).sum(SumKind::Seeded, &wanted.bytes);
-        wanted.proven = (sum == wanted.sent.sum).then_some(sum);
+        let sum = BlockId::of_chunk(chunk, block).sum(SumKind::Seeded, &candidate.bytes);
+        candidate.proven = (sum == candidate.sent.sum).then_some(sum);
     }
 }
 
-impl Wanted {
+impl Candidate {
     /// Starts with the block that this replica has stored.
     async fn in_store(
         shared: &Shared,
