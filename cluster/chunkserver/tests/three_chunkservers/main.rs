@@ -707,12 +707,15 @@ async fn versions_of_a_block_with_one_checksum_are_told_apart() {
         disk(&new);
     }
 
-    disks.iter().for_each(|disk| disk(b"rot"));
-    assert_eq!(
-        client.ask(ChunkOp::Read, 1, 0, 4, b"").await,
-        not_yet,
-        "the one that lags may still help"
-    );
+    // A repair in the background may have fetched the block before, and store it afterwards.
+    let read = loop {
+        disks.iter().for_each(|disk| disk(b"rot"));
+        let read = client.ask(ChunkOp::Read, 1, 0, 4, b"").await;
+        if read.as_deref() != Ok(&new[..4]) || Instant::now() > end {
+            break read;
+        }
+    };
+    assert_eq!(read, not_yet, "the one that lags may still help");
     shut_down(&mut servers).await;
 }
 
