@@ -60,6 +60,7 @@ class Portal(TypedDict):
 
 class Host(TypedDict):
     nqn: str
+    has_secret: bool
 
 
 class Export(TypedDict):
@@ -143,13 +144,23 @@ class Client:
         return None
 
     def allow(self, name: str, nqn: str, networks: Sequence[str]) -> Export:
-        """Also makes the export, if there is none."""
+        """Also makes the export, if there is none. The host needs no secret afterwards."""
         body = {"hosts": [nqn], "networks": networks}
-        return cast(Export, self._call("PUT", _path("volumes", name, "nvme"), body))
+        export: Export = self._call("PUT", _path("volumes", name, "nvme"), body)
+
+        # os-brick cannot pass a secret. Every release of the API takes it away by this route.
+        if any(host["nqn"] == nqn and host["has_secret"] for host in export["hosts"]):
+            path = _path("volumes", name, "nvme", "hosts", nqn)
+            export = self._call("PUT", path, {"networks": networks, "secret": "none"})
+        return export
 
     def deny(self, name: str, nqn: str) -> None:
-        with unless_gone():
+        try:
             self._call("DELETE", _path("volumes", name, "nvme", "hosts", nqn))
+        except ApiError as error:
+            # Without an export, or if that has never listed the host, it has no access either.
+            if error.problem not in ("not_found", "invalid"):
+                raise
 
     def unexport(self, name: str, *, force: bool = False) -> None:
         query = {"force": "true"} if force else {}

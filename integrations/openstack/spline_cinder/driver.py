@@ -3,6 +3,7 @@
 import ipaddress
 import logging
 import time
+import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, cast
@@ -250,13 +251,16 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
                 connector.get("host"),
             )
 
+        # Cinder stores the connector with the attachment, and passes nothing else at its end.
+        connector["spline_attachment"] = str(uuid.uuid4())
+
         with _lock(volume):
             if _may_write(volume, connector):
                 self._api.delete_snapshot(self._image_snapshot(volume))
             networks = self.configuration.spline_networks
             export = self._api.allow(self._name(volume), connector["nqn"], networks)
 
-            # Two detaches of one host at once each count the other, and leave it allowed.
+            # An admin can reset the status of a volume, which ends attachments without the driver.
             if _is_first_attach(volume):
                 for nqn in {host["nqn"] for host in export["hosts"]} - {connector["nqn"]}:
                     self._api.deny(self._name(volume), nqn)
@@ -269,7 +273,7 @@ class SplineDriver(driver.VolumeDriver):  # type: ignore[misc]
             if not connector:
                 # A forced detach from all hosts.
                 self._api.unexport(self._name(volume), force=True)
-            elif (nqn := connector.get("nqn")) and _attachments(volume, nqn) <= 1:
+            elif (nqn := connector.get("nqn")) and _end_attachment(volume, connector) == 0:
                 self._api.deny(self._name(volume), nqn)
 
             if not connector or _may_write(volume, connector):
@@ -406,14 +410,28 @@ def _is_first_attach(volume: Volume) -> bool:
     return stored.status == "reserved" and len(stored.volume_attachment) == 1
 
 
-def _attachments(volume: Volume, nqn: str) -> int:
-    """The number of a host's attachments, including one that is being deleted."""
+def _end_attachment(volume: Volume, connector: Connector) -> int:
+    """Marks an attachment as ended, and returns how many others its host still has.
+
+    Cinder deletes the record only after the driver has returned. Without the mark, two attachments
+    that end at once would each count the other.
+    """
     stored = _stored(volume)
     if stored.multiattach and not all(each.connector for each in stored.volume_attachment):
         time.sleep(STORE_SECONDS)
 
-    connectors = (each.connector or {} for each in _stored(volume).volume_attachment)
-    return sum(connector.get("nqn") == nqn for connector in connectors)
+    own = connector.get("spline_attachment")
+    others = 0
+    for attachment in _stored(volume).volume_attachment:
+        known = attachment.connector or {}
+        if own and known.get("spline_attachment") == own:
+            attachment.connector = known | {"spline_ended": True}
+            attachment.save()
+        elif known.get("nqn") == connector["nqn"] and not known.get("spline_ended"):
+            others += 1
+
+    # A connector that is not Cinder's stored one, as in a forced detach, means any one of them.
+    return others if own else max(others - 1, 0)
 
 
 def _refusal(reference: Reference, reason: str) -> Exception:

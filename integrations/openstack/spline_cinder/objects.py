@@ -27,10 +27,12 @@ class Identified(Protocol):
 
 
 class Connector(TypedDict, total=False):
-    """What os-brick says about a host, and the mode of the attachment."""
+    """What os-brick says about a host, the mode of the attachment, and the driver's marks."""
 
     host: str
     nqn: str
     mode: str
     multipath: bool
     nvme_native_multipath: bool
+    spline_attachment: str
+    spline_ended: bool

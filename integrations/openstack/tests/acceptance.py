@@ -315,6 +315,30 @@ class Attachments(TestCase):
         self.assertIsNone(export(volume))
         self.assertIsNone(info(volume)["session"])
 
+    def test_two_attachments_that_end_at_once_leave_their_host_no_access(self) -> None:
+        volume = cloud.create("volume", size=1, volume_type=volume_type(multiattach=TRUE))
+        first, second, other = (attach(volume, connector(host)) for host in "aab")
+        self.assertEqual([host["has_secret"] for host in export(volume)["hosts"]], [False, False])
+
+        # The driver gets all these calls before Cinder deletes a record.
+        with mock.patch("cinder.objects.Volume.finish_detach"):
+            detach(first)
+            detach(first)
+            self.assertEqual(hosts(volume), ["a", "b"])
+            detach(second)
+            self.assertEqual(hosts(volume), ["b"])
+
+        for attachment in (first, second, other):
+            detach(attachment)
+        self.assertIsNone(export(volume))
+
+    def test_a_host_that_the_export_does_not_know_can_be_detached(self) -> None:
+        volume = cloud.create("volume", size=1)
+        attachment = attach(volume, connector("a"))
+        cloud.act(volume, "os-terminate_connection", "in-use", connector=connector("b"))
+        self.assertEqual(hosts(volume), ["a"])
+        detach(attachment)
+
     def test_a_host_that_was_left_allowed_is_denied_at_the_next_attach(self) -> None:
         volume = cloud.create("volume", size=1)
         stale = ("--allow", connector("a")["nqn"], "--from", "127.0.0.0/8")
