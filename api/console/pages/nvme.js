@@ -21,16 +21,18 @@ const put = (volume, portals = []) => ({
   run: (typed) => change("PUT", path`/volumes/${volume}/nvme`, { portals: words(typed.portals) }),
 });
 
-const allow = (volume) => ({
+const allow = (volume, hosts) => ({
   title: `Allow a host to use ${volume}`,
+  text: hosts.some((it) => it.connected && !it.has_secret)
+    && "If a host that is connected without a secret gets one, it must unmount the disk and connect again.",
   fields: [
     { name: "nqn", label: "Host NQN", hint: "It is in /etc/nvme/hostnqn on the host." },
     { name: "networks", label: "From these addresses or networks", placeholder: "192.0.2.0/24" },
-    { name: "secret", label: "It must prove that it has a secret", checkbox: true, value: false },
+    { name: "secret", label: "It must prove that it has a secret. Debian 12 cannot", checkbox: true, value: true },
   ],
-  command: ({ nqn, networks, secret }) => command("nvme allow", volume, nqn, "--from", words(networks), secret && "--secret"),
+  command: ({ nqn, networks, secret }) => command("nvme allow", volume, nqn, "--from", words(networks), secret ? "--secret" : "--no-secret"),
   async run({ nqn, networks, secret }) {
-    const asked = { networks: words(networks), secret: secret ? "ensure" : null };
+    const asked = { networks: words(networks), secret: secret ? "ensure" : "none" };
     const made = await change("PUT", path`/volumes/${volume}/nvme/hosts/${nqn}`, asked);
     const lines = made.portals.map((it) => html`<${Code} text="${connectLine(it.address, made.nqn)} --dhchap-secret ${made.secret}" />`);
     return secret ? { show: html`<p>Run these on the host.</p><div class="stack">${lines}</div>` } : undefined;
@@ -93,7 +95,7 @@ export function NvmeCard({ volume, isStandby }) {
   const found = poll.data?.items[0];
   const buttons = found
     ? html`
-      <${Action} label="Allow host" of=${() => allow(volume)} />
+      <${Action} label="Allow host" of=${() => allow(volume, found.hosts)} />
       <${Action} label="Set portals" of=${() => put(volume, found.portals)} />
       <${Action} label="End export" kind="danger" of=${() => remove(found)} />`
     : poll.data && !isStandby && html`<${Action} label="Export" of=${() => put(volume)} />`;

@@ -101,7 +101,7 @@ struct HostPath {
 struct HostNetworks {
     /// From where it may connect: 1 to 16 addresses, or networks such as `192.0.2.0/24`.
     networks: Vec<String>,
-    /// By default it keeps the secret that it has, or stays without one.
+    /// By default `ensure`, but a host that is allowed already without a secret stays so.
     secret: Option<SecretChange>,
     /// In place of `secret`: the host's own, which may serve all its exports. It begins with
     /// `DHHC-1:00:`, and has 32 bytes, as `nvme gen-dhchap-key` makes it.
@@ -121,7 +121,7 @@ async fn allow_nvme_host(
     Ok(Json(mds.allow_nvme_host(&name, host.nqn, networks, secret, given_secret).await?))
 }
 
-/// Take a host off the list of an export, and disconnect it
+/// Take a host off the list of an export, and disconnect it. Refuses a host that was never listed
 #[utoipa::path(delete, path = "/volumes/{volume}/nvme/hosts/{nqn}", params(HostPath),
     responses((status = 200, description = "OK", body = NvmeExport)))]
 async fn deny_nvme_host(

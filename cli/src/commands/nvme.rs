@@ -33,20 +33,26 @@ pub(crate) enum NvmeCommand {
         /// and a new one gets three: on different hosts, and in the networks of --from if possible
         #[arg(long, value_name = "IP:PORT")]
         portal: Vec<SocketAddr>,
-        /// Also allow the host that has this name in /etc/nvme/hostnqn. May be repeated
+        /// Also allow the host that has this name in /etc/nvme/hostnqn. May be repeated. Each new
+        /// host gets a secret, which the printed commands have
         #[arg(long, value_name = "HOSTNQN", requires = "from")]
         allow: Vec<String>,
         /// The addresses or networks from which these hosts may connect
         #[arg(long, value_name = "NETWORK", num_args = 1.., requires = "allow")]
         from: Vec<Network>,
+        /// These hosts need no secret, so anybody in their networks can pose as them. For kernels
+        /// that cannot authenticate, such as Linux 6.1 of Debian 12
+        #[arg(long, requires = "allow")]
+        no_secret: bool,
         /// Make a new export although the volume is open. A portal then takes the volume from its
         /// guest as soon as that gives it back, also for a restart of its gateway
         #[arg(long)]
         force: bool,
     },
-    /// Let a host discover an export and connect to it
+    /// Let a host discover an export and connect to it. A new host gets a secret, which the printed
+    /// commands have
     #[command(after_help = "Examples:\n  \
-        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret\n  \
+        spline nvme allow disk0 nqn.2026-01.com.example:web1 --from 192.0.2.17\n  \
         spline nvme allow disk1 nqn.2026-01.com.example:web1 --from 192.0.2.17 --secret-file key")]
     Allow {
         /// The volume
@@ -57,22 +63,23 @@ pub(crate) enum NvmeCommand {
         /// The addresses or networks from which it may connect. They replace those that it had
         #[arg(long, value_name = "NETWORK", num_args = 1.., required = true)]
         from: Vec<Network>,
-        /// It must prove who it is, with a secret that the printed commands have. One that it has
-        /// stays. Linux 6.1 of Debian 12 can not do that
+        /// Also give it a secret if it is allowed already without one
         #[arg(long, group = "authentication")]
         secret: bool,
-        /// Likewise, and replace the secret that it has
+        /// Replace the secret that it has
         #[arg(long, group = "authentication")]
         new_secret: bool,
-        /// Likewise, with the secret in this file, or with - on standard input. One secret can so
+        /// Give it the secret in this file, or with - that on standard input. One secret can so
         /// serve all exports of a host. Make it with nvme gen-dhchap-key
         #[arg(long, value_name = "FILE", group = "authentication", value_parser = path::parser())]
         secret_file: Option<PathBuf>,
-        /// It needs no secret any more
+        /// It needs no secret, so anybody in its networks can pose as it. For kernels that cannot
+        /// authenticate, such as Linux 6.1 of Debian 12
         #[arg(long, group = "authentication")]
         no_secret: bool,
     },
-    /// Take a host off the list of an export, and disconnect it
+    /// Take a host off the list of an export, and disconnect it. May be repeated, but fails for a
+    /// host that was never listed
     #[command(after_help = "Example:\n  spline nvme deny disk0 nqn.2026-01.com.example:web1")]
     Deny {
         /// The volume
@@ -105,16 +112,20 @@ pub(crate) enum NvmeCommand {
 pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result<()> {
     let (client, output) = (caller.connect().await?, caller.output);
     match command {
-        NvmeCommand::Export { volume, portal, allow, from, force } => {
+        NvmeCommand::Export { volume, portal, allow, from, no_secret, force } => {
             let new = NewNvmeExport {
                 portals: texts(&portal),
-                hosts: allow,
+                hosts: allow.clone(),
                 networks: texts(&from),
+                secret: no_secret.then_some(SecretChange::None),
                 force,
             };
             let export = client.export_nvme(&volume, new).await?;
             warn_of_gaps(&export, output);
-            output.print(&export, connect_commands)
+            if !no_secret {
+                warn_of_missing_secrets(&export, &allow, output);
+            }
+            output.print(&export, |export| connect_commands(export, &allow))
         }
         NvmeCommand::Allow { volume, host, from, secret, new_secret, secret_file, no_secret } => {
             let given = secret_file.as_deref().map(read_secret).transpose()?;
@@ -127,8 +138,13 @@ pub(crate) async fn run(command: NvmeCommand, caller: &Caller) -> anyhow::Result
                 asked.into_iter().find_map(|(is_asked, change)| is_asked.then_some(change));
             let export =
                 client.allow_nvme_host(&volume, host.clone(), texts(&from), change, given).await?;
-            warn_of_secret(&export, &host, output);
-            output.print(&export, connect_commands)
+            let named = std::slice::from_ref(&host);
+            if secret || new_secret || secret_file.is_some() {
+                warn_of_changed_secret(&export, &host, output);
+            } else if !no_secret {
+                warn_of_missing_secrets(&export, named, output);
+            }
+            output.print(&export, |export| connect_commands(export, named))
         }
         NvmeCommand::Deny { volume, host } => {
             let export = client.deny_nvme_host(&volume, host).await?;
@@ -180,11 +196,18 @@ fn warn_of_unlisted_host(export: &NvmeExport, output: Output) {
     output.warn(&format!("no host {host} was listed; the hosts that stay allowed: {listed}"));
 }
 
-fn warn_of_secret(export: &NvmeExport, nqn: &str, output: Output) {
-    let Some(host) = export.hosts.iter().find(|it| it.nqn == nqn) else { return };
-    if host.has_secret && export.secret.is_none() {
-        output.warn("the host has a secret; add --secret to get the commands with it");
-    } else if host.has_secret && host.connected {
+fn warn_of_missing_secrets(export: &NvmeExport, named: &[String], output: Output) {
+    for host in export.hosts.iter().filter(|it| named.contains(&it.nqn) && !it.has_secret) {
+        output.warn(&format!(
+            "host {} stays without a secret, so anybody in its networks can pose as it; see spline \
+             nvme allow --secret",
+            host.nqn
+        ));
+    }
+}
+
+fn warn_of_changed_secret(export: &NvmeExport, nqn: &str, output: Output) {
+    if export.hosts.iter().any(|host| host.nqn == nqn && host.connected) {
         output.warn(
             "the host is connected, and without this secret it loses the disk at its next \
              reconnection: write the secret into /sys/class/nvme/nvmeX/dhchap_secret of each of \
@@ -212,9 +235,8 @@ fn warn_of_gaps(export: &NvmeExport, output: Output) {
              that is down; start spline-nvme on another host, and name it too with --portal",
         );
     }
-    if export.hosts.iter().any(|host| host.has_secret) {
-        output
-            .warn("a host with a secret adds --dhchap-secret; spline nvme allow --secret shows it");
+    if export.hosts.iter().any(|host| host.has_secret && host.secret.is_none()) {
+        output.warn("a host with a secret adds --dhchap-secret; spline nvme allow shows it");
     }
     if export.hosts.is_empty() {
         output.warn(&format!(
@@ -224,10 +246,24 @@ fn warn_of_gaps(export: &NvmeExport, output: Output) {
     }
 }
 
+/// The commands for the hosts that were `named`. Hosts with different secrets get their own.
+fn connect_commands(export: &NvmeExport, named: &[String]) -> String {
+    let hosts = Vec::from_iter(export.hosts.iter().filter(|host| named.contains(&host.nqn)));
+    if hosts.len() < 2 || hosts.iter().all(|host| host.secret.is_none()) {
+        return commands_with(export, export.secret.as_deref());
+    }
+
+    let mut text = String::new();
+    for host in hosts {
+        let commands = commands_with(export, host.secret.as_deref());
+        text.extend(["# on ", host.nqn.as_str(), "\n", commands.as_str()]);
+    }
+    text
+}
+
 /// With these options the kernel never gives up, so a fault is latency.
-fn connect_commands(export: &NvmeExport) -> String {
-    let secret =
-        export.secret.as_ref().map(|it| format!(" --dhchap-secret {it}")).unwrap_or_default();
+fn commands_with(export: &NvmeExport, secret: Option<&str>) -> String {
+    let secret = secret.map(|it| format!(" --dhchap-secret {it}")).unwrap_or_default();
     let line = |address: SocketAddr| {
         format!(
             "nvme connect -t tcp -a {} -s {} -n {} --ctrl-loss-tmo -1 --reconnect-delay 1{secret}\n",

@@ -26,16 +26,33 @@ plain_message! {
     pub hosts: Vec<NvmeHost> = plain_list(message.hosts),
     /// Several portals are up, but all depend on the same gateway, and fail with it.
     pub one_gateway: bool,
-    /// Only in the answer to denying a host: its NQN, if no such host was listed.
+    /// Only in the answer to denying a host: its NQN, if it had been denied before.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unlisted_host: Option<String>,
-    /// Only in the answer to allowing a host with a secret: that, for `--dhchap-secret`.
+    /// Only in the answer to allowing a single host: its secret, for `--dhchap-secret`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
 }
 
 plain_message!(NvmePortal { address: String, state: PortalState as String, obstacle: String });
-plain_message!(NvmeHost { nqn: String, networks: Vec<String>, connected: bool, has_secret: bool });
+
+plain_message! {
+    /// A host that may connect to an export.
+    #[derive(Clone, Debug, Default, Serialize, ToSchema)]
+    pub struct NvmeHost from message: pb::NvmeHost;
+
+    /// Its NQN.
+    pub nqn: String,
+    /// From where it may connect.
+    pub networks: Vec<String>,
+    /// It is connected to a portal.
+    pub connected: bool,
+    /// It must authenticate.
+    pub has_secret: bool,
+    /// Only in the answer to allowing this host: its secret, for `--dhchap-secret`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
+}
 
 /// What becomes of the secret with which a host authenticates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
@@ -45,8 +62,19 @@ pub enum SecretChange {
     Ensure,
     /// It gets a new one.
     New,
-    /// It needs none any more.
+    /// It needs none, so anybody in its networks can pose as it.
     None,
+}
+
+impl SecretChange {
+    /// As requests spell it.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Ensure => "ensure",
+            Self::New => "new",
+            Self::None => "none",
+        }
+    }
 }
 
 /// What an export is to have.
@@ -59,6 +87,8 @@ pub struct NewNvmeExport {
     pub hosts: Vec<String>,
     /// From where these hosts may connect, such as `192.0.2.0/24`.
     pub networks: Vec<String>,
+    /// By default each of these hosts gets a secret of its own, unless it is allowed already.
+    pub secret: Option<SecretChange>,
     /// Make a new export although the volume is open. A portal then takes the volume from its
     /// guest as soon as that gives it back, also for a restart of its gateway.
     pub force: bool,
@@ -89,9 +119,10 @@ impl MdsClient {
 
     /// Creates or changes an export, and waits some seconds for a portal to serve it.
     pub async fn export_nvme(&self, volume: &VolumeName, new: NewNvmeExport) -> Result<NvmeExport> {
-        let NewNvmeExport { portals, hosts, networks, force } = new;
-        let request =
-            pb::ExportNvmeRequest { volume: volume.to_string(), portals, hosts, networks, force };
+        let NewNvmeExport { portals, hosts, networks, secret, force } = new;
+        let volume = volume.to_string();
+        let secret = secret.map_or("", SecretChange::name).to_owned();
+        let request = pb::ExportNvmeRequest { volume, portals, hosts, networks, force, secret };
         self.ensure(pb::nvme::Export, request).await.map(Into::into)
     }
 
@@ -108,9 +139,7 @@ impl MdsClient {
         let secret = match secret {
             None if given_secret.is_some() => "given",
             None => "",
-            Some(SecretChange::Ensure) => "ensure",
-            Some(SecretChange::New) => "new",
-            Some(SecretChange::None) => "none",
+            Some(change) => change.name(),
         };
         if !secret.is_empty() {
             // An older server would allow the host without a secret.

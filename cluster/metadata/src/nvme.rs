@@ -8,7 +8,7 @@ use super::record::Volume;
 use super::record::nvme::NvmeExport;
 use super::refusal::Refusal;
 use super::row_key::Key;
-use spline_types::VolumeId;
+use spline_types::{Level, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -21,6 +21,8 @@ pub const PORTAL_EXPORTS_MAX: usize = 1000;
 pub const HOSTS_MAX: usize = 64;
 /// Most secrets of an export, with those of denied hosts.
 const SECRETS_MAX: usize = 4 * HOSTS_MAX;
+/// Most denied hosts that an export remembers, each with its secret.
+const DENIED_MAX: usize = SECRETS_MAX - HOSTS_MAX;
 
 /// All exports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,6 +97,7 @@ impl MetaState {
         | NvmeCommand::AllowWithSecret(hosts, _) = command
         {
             export.hosts.extend(hosts.clone());
+            export.denied.retain(|host| !hosts.contains_key(host));
         }
         if let NvmeCommand::AllowWithSecret(hosts, secret) = command {
             export.secrets.retain(|host, _| !hosts.contains_key(host));
@@ -103,7 +106,14 @@ impl MetaState {
                 .extend(hosts.keys().filter_map(|host| Some((host.clone(), secret.clone()?))));
         }
         if let NvmeCommand::Deny(host) = command {
-            export.hosts.remove(host);
+            let was_listed = export.hosts.remove(host).is_some();
+            if was_listed && self.format_level() >= Level::DENIED_HOSTS {
+                export.denied.push(host.clone());
+            }
+            if export.denied.len() > DENIED_MAX {
+                let oldest = export.denied.remove(0);
+                export.secrets.remove(&oldest);
+            }
         }
         if export.hosts.len() > HOSTS_MAX {
             return Err(Refusal::no_space(format!(
@@ -136,6 +146,7 @@ impl MetaState {
             portals: Vec::new(),
             hosts: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            denied: Vec::new(),
         })
     }
 

@@ -73,6 +73,8 @@ impl Level {
     pub const MAJORITY_REPAIR: Self = Self::SEEDED_CHECKSUMS;
     /// Stripes are read, repaired and rebuilt block by block.
     pub const BLOCK_REPAIR: Self = Self::SEEDED_CHECKSUMS;
+    /// An NVMe export remembers the hosts that it has denied.
+    pub const DENIED_HOSTS: Self = Self::SEEDED_CHECKSUMS;
     /// A mount's direct read names the log position that its replica must have applied.
     pub const READ_POSITIONS: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.

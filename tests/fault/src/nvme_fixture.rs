@@ -22,7 +22,7 @@ pub fn start(lease: &'static str) -> anyhow::Result<(Cluster, Portal)> {
 
 /// Lets the second host use `vm`, and returns its path.
 pub fn allow_other(cluster: &Cluster, path: &Path) -> anyhow::Result<Path> {
-    cluster.spline(&["nvme", "allow", "vm", OTHER, "--from", "127.0.0.0/8"])?;
+    cluster.spline(&["nvme", "allow", "vm", OTHER, "--from", "127.0.0.0/8", "--no-secret"])?;
     let other = Path { host: OTHER.into(), ..path.clone() };
     retry("the host to be allowed", || other.connect())?;
     Ok(other)

@@ -27,6 +27,8 @@ pub fn export(
 ) -> anyhow::Result<Vec<Path>> {
     let flags = Vec::from_iter(portals.iter().map(|portal| format!("--portal={portal}")));
     let mut line = vec!["nvme", "export", volume, "--allow", HOST, "--from", "127.0.0.0/8"];
+    // The tests' own initiator cannot authenticate.
+    line.push("--no-secret");
     line.extend(flags.iter().map(String::as_str));
     let export = cluster.spline(&line)?;
 

@@ -107,8 +107,11 @@ pub(crate) async fn export(
     name: &VolumeName,
     mut portals: Vec<SocketAddr>,
     hosts: AllowedHosts,
+    secret: Option<SecretChange>,
 ) -> Result<ExportInfo, Refusal> {
     let (id, old) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    let Admission { plain, with_secrets } =
+        admission(context, old.as_ref(), &hosts, secret.as_ref()).await?;
     let replaces = !portals.is_empty();
     if !replaces {
         portals = match old {
@@ -123,11 +126,14 @@ pub(crate) async fn export(
             all().all(|it| it.runs) && (all().any(|it| it.serves) || all().next().is_none())
         })
     };
-    change(context, id, NvmeCommand::Export { portals, replaces, hosts }, is_ready).await?;
+    let mut commands = vec![NvmeCommand::Export { portals, replaces, hosts: plain }];
+    commands.extend(with_secrets);
+    change(context, id, commands, is_ready).await?;
     get(context, name).await
 }
 
-/// What becomes of the secret of a host that is allowed.
+/// What becomes of the secret of a host that is allowed. The default is `Ensure`, but a host that
+/// is listed without a secret stays so: it would lose its disk when it next reconnects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SecretChange {
     /// It gets one, unless it has one.
@@ -137,75 +143,138 @@ pub(crate) enum SecretChange {
     Remove,
 }
 
-/// Allows one host, and changes its secret.
-///
-/// # Errors
-/// `Precondition` for the level. See [`change_hosts`].
-pub(crate) async fn allow_with_secret(
-    context: &Context,
-    name: &VolumeName,
-    hosts: AllowedHosts,
-    change: SecretChange,
-) -> Result<ExportInfo, Refusal> {
-    context.meta_log.read(|it| it.require_level(Level::TENANTS, "the secret of a host")).await??;
-    let old = find(context, name).await?.and_then(|(_, export)| export);
-    let old =
-        old.and_then(|export| hosts.keys().find_map(|host| export.secrets.get(host).cloned()));
-
-    let secret = match change {
-        SecretChange::Ensure if old.is_some() => old,
-        SecretChange::Ensure | SecretChange::Replace => Some(HostSecret(rand::random())),
-        SecretChange::Set(given) => Some(given),
-        SecretChange::Remove => None,
-    };
-    change_hosts(context, name, NvmeCommand::AllowWithSecret(hosts, secret)).await
+/// How some hosts get onto the list. None is ever listed without the secret that it is to have.
+#[derive(Default)]
+struct Admission {
+    /// The hosts whose secret, or lack of one, stays as it is.
+    plain: AllowedHosts,
+    /// A command for each other host, so that no two share a secret.
+    with_secrets: Vec<NvmeCommand>,
 }
 
-/// Takes a host off the list. One that is not listed is no error, so that this may be repeated.
+/// Decides on the secret of each host, and refuses secrets that the level does not have.
+async fn admission(
+    context: &Context,
+    old: Option<&NvmeExport>,
+    hosts: &AllowedHosts,
+    change: Option<&SecretChange>,
+) -> Result<Admission, Refusal> {
+    let mut admission = Admission::default();
+    for (host, networks) in hosts {
+        let is_listed = old.is_some_and(|export| export.hosts.contains_key(host));
+        let old_secret = old.and_then(|export| export.secrets.get(host));
+        let secret = match change {
+            None if is_listed => old_secret.cloned(),
+            None | Some(SecretChange::Ensure) if old_secret.is_some() => old_secret.cloned(),
+            None | Some(SecretChange::Ensure | SecretChange::Replace) => {
+                Some(HostSecret(rand::random()))
+            }
+            Some(SecretChange::Set(given)) => Some(given.clone()),
+            Some(SecretChange::Remove) => None,
+        };
+
+        if secret.is_none() && old_secret.is_none() {
+            admission.plain.insert(host.clone(), networks.clone());
+        } else {
+            let one = AllowedHosts::from([(host.clone(), networks.clone())]);
+            admission.with_secrets.push(NvmeCommand::AllowWithSecret(one, secret));
+        }
+    }
+
+    if !admission.with_secrets.is_empty() {
+        let what = "the secret of a host";
+        context.meta_log.read(|state| state.require_level(Level::TENANTS, what)).await??;
+    }
+    Ok(admission)
+}
+
+/// Allows hosts, and changes their secrets.
 ///
 /// # Errors
-/// `Invalid` if a listed host differs only in case, and would stay allowed. See [`change_hosts`].
+/// `Precondition` for the level. `Unavailable` if a live portal does not follow, or a host may
+/// still be served without the secret that was asked for.
+pub(crate) async fn allow(
+    context: &Context,
+    name: &VolumeName,
+    hosts: &AllowedHosts,
+    secret: Option<SecretChange>,
+) -> Result<ExportInfo, Refusal> {
+    let (id, old) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    let Admission { plain, with_secrets: mut commands } =
+        admission(context, old.as_ref(), hosts, secret.as_ref()).await?;
+    if !plain.is_empty() {
+        commands.push(NvmeCommand::Allow(plain));
+    }
+
+    change_hosts(context, id, name, commands).await?;
+    if secret.is_some_and(|change| change != SecretChange::Remove) {
+        ensure_no_silent_holder(context, id)?;
+    }
+    get(context, name).await
+}
+
+/// Takes a host off the list. That may be repeated.
+///
+/// # Errors
+/// `Invalid` for a host that the export does not know, because the one that was meant would stay
+/// allowed. `Unavailable` if a live portal does not follow, or the host may still be served.
 pub(crate) async fn deny(
     context: &Context,
     name: &VolumeName,
     host: &str,
 ) -> Result<Denial, Refusal> {
-    let old = find(context, name).await?.and_then(|(_, export)| export);
-    let listed = old.map(|export| export.hosts).unwrap_or_default();
-    let was_listed = listed.contains_key(host);
-    if !was_listed && let Some(similar) = listed.keys().find(|it| it.eq_ignore_ascii_case(host)) {
+    let (id, old) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
+    let was_listed = old.as_ref().is_some_and(|export| export.hosts.contains_key(host));
+    if !was_listed && let Some(export) = &old {
+        let level = context.meta_log.peek(MetaState::format_level);
+        ensure_is_repeated(export, name, host, level)?;
+    }
+
+    // Also if it is not listed: the portals may not follow an earlier attempt yet.
+    change_hosts(context, id, name, vec![NvmeCommand::Deny(host.to_owned())]).await?;
+    ensure_no_silent_holder(context, id)?;
+    Ok(Denial { export: get(context, name).await?, was_listed })
+}
+
+/// Refuses the denial of an unlisted host, unless an earlier one may have taken it off the list.
+fn ensure_is_repeated(
+    export: &NvmeExport,
+    name: &VolumeName,
+    host: &str,
+    level: Level,
+) -> Result<(), Refusal> {
+    if export.knows_host(host) {
+        return Ok(());
+    }
+    if let Some(similar) = export.hosts.keys().find(|it| it.eq_ignore_ascii_case(host)) {
         return Err(Refusal::invalid(format!(
             "no such host is listed, but one whose NQN differs only in case; if you mean that one, \
              write it as it is listed: name={name} host={host} listed={similar}"
         )));
     }
-
-    // Also if it is not listed: the portals may not follow an earlier attempt yet.
-    let export = change_hosts(context, name, NvmeCommand::Deny(host.to_owned())).await?;
-    Ok(Denial { export, was_listed })
-}
-
-/// Allows or denies hosts.
-///
-/// # Errors
-/// `Unavailable` if a live portal does not follow, or a denied host may still be served.
-pub(crate) async fn change_hosts(
-    context: &Context,
-    name: &VolumeName,
-    command: NvmeCommand,
-) -> Result<ExportInfo, Refusal> {
-    let (id, _) = find(context, name).await?.ok_or_else(|| no_such_volume(name))?;
-    let denies = matches!(command, NvmeCommand::Deny(_) | NvmeCommand::AllowWithSecret(_, Some(_)));
-    if !change(context, id, command, |_, _, _| true).await? {
-        return Err(Refusal::unavailable(format!(
-            "the change is stored, but a portal does not follow it yet; see the log of \
-             spline-nvme, and try again: name={name}"
+    if level >= Level::DENIED_HOSTS {
+        return Err(Refusal::invalid(format!(
+            "the export does not know this host, so no host was denied; write its NQN as spline \
+             nvme ls {name} shows it: name={name} host={host}"
         )));
     }
-    if denies {
-        ensure_no_silent_holder(context, id)?;
+    Ok(())
+}
+
+/// Logs commands that allow or deny hosts, and fails if a live portal does not follow them.
+async fn change_hosts(
+    context: &Context,
+    id: VolumeId,
+    name: &VolumeName,
+    commands: Vec<NvmeCommand>,
+) -> Result<(), Refusal> {
+    if change(context, id, commands, |_, _, _| true).await? {
+        return Ok(());
     }
-    get(context, name).await
+    Err(Refusal::unavailable(format!(
+        "the change is stored, but a portal does not follow it yet; see the log of spline-nvme, \
+         and try again: name={name}"
+    )))
 }
 
 /// Removes an export, and waits for its portal to close the volume. Returns whether it existed.
@@ -228,7 +297,7 @@ pub(crate) async fn remove(
     let is_closed = |state: &MetaState, _: &PortalRegistry, _| {
         !portals.iter().any(|it| it.holds) || state.volume(id).is_none_or(|it| it.session.is_none())
     };
-    let is_done = change(context, id, NvmeCommand::Remove, is_closed).await?;
+    let is_done = change(context, id, vec![NvmeCommand::Remove], is_closed).await?;
     match portals.iter().find(|it| it.serves && !is_done) {
         None => Ok(true),
         Some(Candidate { address, .. }) => Err(Refusal::precondition(format!(
@@ -331,19 +400,21 @@ async fn select_portals(
     })
 }
 
-/// Logs a command. Returns whether the old and new portals have followed it and `is_done` has held
+/// Logs commands. Returns whether the old and new portals have followed them and `is_done` has held
 /// in time.
 async fn change(
     context: &Context,
     id: VolumeId,
-    command: NvmeCommand,
+    commands: Vec<NvmeCommand>,
     is_done: impl Fn(&MetaState, &PortalRegistry, Instant) -> bool,
 ) -> Result<bool, Refusal> {
     let addresses = |state: &MetaState| {
         Vec::from_iter(state.nvme().get(id).into_iter().flat_map(NvmeExport::addresses))
     };
     let old = context.meta_log.peek(addresses);
-    context.meta_log.propose(Command::Nvme(id, command)).await?;
+    for command in commands {
+        context.meta_log.propose(Command::Nvme(id, command)).await?;
+    }
     let (logged, new) = (Instant::now(), context.meta_log.peek(addresses));
     if new.is_empty() {
         context.portals().forget(id);

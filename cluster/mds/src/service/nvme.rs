@@ -6,7 +6,6 @@ use crate::ops::leadership::Leadership;
 use crate::ops::nvme::{self, Denial, ExportInfo, SecretChange, portal_poll};
 use crate::ops::soft_state::gateway_location::GatewayLocation;
 use crate::ops::soft_state::portal_registry::{Poll, Report};
-use spline_metadata::command::nvme::NvmeCommand;
 use spline_metadata::nvme::{HOSTS_MAX, PORTAL_EXPORTS_MAX, PORTALS_MAX};
 use spline_metadata::record::Volume;
 use spline_metadata::record::nvme::{AllowedHosts, HostSecret, NvmeExport};
@@ -55,8 +54,10 @@ async fn export(
 ) -> Result<pb::NvmeExport, Refusal> {
     let (name, portals) = (name(&asked.volume)?, portals(&asked.portals)?);
     let hosts = allowed_hosts(&asked.hosts, &asked.networks)?;
+    let secret = secret_change(&asked.secret, "")?;
     nvme::may_export(&leadership.context, &leadership.volumes, &name, asked.force).await?;
-    nvme::export(&leadership.context, &name, portals, hosts).await.map(message)
+    let export = nvme::export(&leadership.context, &name, portals, hosts, secret).await?;
+    Ok(message_with_secrets(export, &asked.hosts))
 }
 
 async fn allow(
@@ -64,14 +65,11 @@ async fn allow(
     asked: pb::AllowNvmeRequest,
 ) -> Result<pb::NvmeExport, Refusal> {
     let name = name(&asked.volume)?;
-    let (context, hosts) =
-        (&leadership.context, allowed_hosts(std::slice::from_ref(&asked.host), &asked.networks)?);
-    let Some(change) = secret_change(&asked.secret, &asked.given_secret)? else {
-        return nvme::change_hosts(context, &name, NvmeCommand::Allow(hosts)).await.map(message);
-    };
-    let export = nvme::allow_with_secret(context, &name, hosts, change).await?;
-    let secret = export.row.secrets.get(&asked.host).map(|it| it.reveal());
-    Ok(pb::NvmeExport { secret, ..message(export) })
+    let named = std::slice::from_ref(&asked.host);
+    let hosts = allowed_hosts(named, &asked.networks)?;
+    let secret = secret_change(&asked.secret, &asked.given_secret)?;
+    let export = nvme::allow(&leadership.context, &name, &hosts, secret).await?;
+    Ok(message_with_secrets(export, named))
 }
 
 async fn deny(
@@ -206,6 +204,7 @@ fn hosts(export: &NvmeExport, connected: &BTreeSet<String>) -> Vec<pb::NvmeHost>
     let host = |(nqn, networks): (&String, &Vec<Network>)| pb::NvmeHost {
         connected: connected.contains(nqn),
         has_secret: export.secrets.contains_key(nqn),
+        secret: None,
         networks: networks.iter().map(ToString::to_string).collect(),
         nqn: nqn.clone(),
     };
@@ -229,6 +228,20 @@ fn message(export: ExportInfo) -> pb::NvmeExport {
         one_gateway: has_one_gateway,
         unlisted_host: None,
     }
+}
+
+/// For the admin who has allowed the hosts `named`, and must give them their secrets.
+fn message_with_secrets(export: ExportInfo, named: &[String]) -> pb::NvmeExport {
+    let secrets = export.row.secrets.clone();
+    let secret_of = |nqn: &String| secrets.get(nqn).map(HostSecret::reveal);
+    let mut answer = message(export);
+    for host in answer.hosts.iter_mut().filter(|host| named.contains(&host.nqn)) {
+        host.secret = secret_of(&host.nqn);
+    }
+    if let [only] = named {
+        answer.secret = secret_of(only);
+    }
+    answer
 }
 
 fn order(at: SocketAddr, (volume, export, serve): (Volume, NvmeExport, bool)) -> pb::PortalOrder {

@@ -90,6 +90,7 @@ fn export(portals: &[u32]) -> pb::ExportNvmeRequest {
         portals: portals.iter().copied().map(address).collect(),
         hosts: vec![HOST.into()],
         networks: vec!["127.0.0.1".into()],
+        secret: "none".into(),
     }
 }
 
@@ -145,7 +146,7 @@ async fn portals_of_one_gateway_are_reported_and_selected_last() {
 }
 
 #[tokio::test]
-async fn a_mistyped_host_nqn_is_refused_or_reported() {
+async fn a_mistyped_host_nqn_is_refused_but_a_denial_may_be_repeated() {
     let (lab, mut nvme) = with_volume(config()).await;
     let _portal = Portal::start(&lab, 1).await;
     nvme.export(export(&[1])).await.expect("exported");
@@ -157,13 +158,50 @@ async fn a_mistyped_host_nqn_is_refused_or_reported() {
     let two = format!("{HOST},{HOST}");
     let both = pb::ExportNvmeRequest { hosts: vec![two.clone()], ..export(&[1]) };
     assert_eq!(nvme.export(both).await.expect_err("is a list").code(), Code::InvalidArgument);
-    let denied = nvme.deny(deny(&two)).await.expect("is no error").into_inner();
-    assert_eq!((denied.unlisted_host, denied.hosts.len()), (Some(two), 1));
+    for _ in 0..2 {
+        let refused = nvme.deny(deny(&two)).await.expect_err("was never listed");
+        assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+    }
 
     for unlisted in [None, Some(HOST)] {
         let denied = nvme.deny(deny(HOST)).await.expect("may be repeated").into_inner();
         assert_eq!(denied.unlisted_host.as_deref(), unlisted);
     }
+}
+
+#[tokio::test]
+async fn each_new_host_gets_a_secret_of_its_own_by_default() {
+    let (mut lab, mut nvme) = with_volume(config()).await;
+    let mut portal = Portal::start(&lab, 1).await;
+    nvme.export(export(&[1])).await.expect("has a host without a secret");
+
+    let hosts = [HOST, "nqn.b", "nqn.c"].map(String::from).into();
+    let more = pb::ExportNvmeRequest { hosts, secret: String::new(), ..export(&[1]) };
+    let refused = nvme.export(more.clone()).await.expect_err("the level has no secrets");
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+
+    lab.cluster.upgrade(pb::UpgradeClusterRequest::default()).await.expect("upgraded");
+    let made = nvme.export(more.clone()).await.expect("allowed").into_inner();
+    let secrets = |export: &pb::NvmeExport| {
+        Vec::from_iter(export.hosts.iter().map(|host| host.secret.clone()))
+    };
+    let [None, Some(second), Some(third)] = &secrets(&made)[..] else { panic!("{made:?}") };
+    assert_ne!(second, third);
+    assert_eq!(secrets(nvme.export(more).await.expect("repeated").get_ref()), secrets(&made));
+
+    let allow = pb::AllowNvmeRequest {
+        volume: "a".into(),
+        host: "nqn.d".into(),
+        networks: vec!["127.0.0.1".into()],
+        ..Default::default()
+    };
+    let allowed = nvme.allow(allow).await.expect("allowed").into_inner();
+    assert!(allowed.secret.is_some());
+    assert_eq!(secrets(&allowed), [None, None, None, allowed.secret.clone()]);
+    portal.until(|it| it.orders.iter().any(|order| order.hosts_with_secrets.len() == 3)).await;
+
+    let listed = nvme.list(pb::ListNvmeRequest::default()).await.expect("lists");
+    assert!(!format!("{listed:?}").contains("DHHC"), "{listed:?}");
 }
 
 mod soak {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::command::Command;
 use crate::command::pools::AttributeCommand;
+use crate::record::nvme::HostSecret;
 use crate::refusal::RefusalKind;
 use crate::tests::create;
 use spline_types::{Epoch, Level};
@@ -62,6 +63,29 @@ fn a_host_too_many_changes_nothing() {
         assert_eq!(state.apply(&Command::Nvme(ID, allow)).is_ok(), number < HOSTS_MAX);
     }
     assert_eq!(state.nvme.rows[&ID].hosts.len(), HOSTS_MAX);
+}
+
+#[test]
+fn the_latest_denied_hosts_are_remembered_from_their_level_on() {
+    let allow_and_deny = |state: &mut MetaState, number: usize, secret: Option<HostSecret>| {
+        let host = format!("nqn.{number}");
+        let allow = NvmeCommand::AllowWithSecret([(host.clone(), Vec::new())].into(), secret);
+        for command in [allow, NvmeCommand::Deny(host.clone()), NvmeCommand::Deny(host)] {
+            state.apply(&Command::Nvme(ID, command)).expect("has room");
+        }
+    };
+    let mut state = exported();
+    allow_and_deny(&mut state, 0, None);
+    assert!(!state.nvme.rows[&ID].knows_host("nqn.0"), "an older build stores nothing");
+
+    state.counters.level = Level::DENIED_HOSTS;
+    for number in 0..=SECRETS_MAX {
+        allow_and_deny(&mut state, number, Some(HostSecret([1; 32])));
+    }
+    allow_and_deny(&mut state, SECRETS_MAX, None);
+    let export = &state.nvme.rows[&ID];
+    let known = (0..=SECRETS_MAX).filter(|number| export.knows_host(&format!("nqn.{number}")));
+    assert!(known.eq(HOSTS_MAX + 1..=SECRETS_MAX), "{:?}", export.denied);
 }
 
 /// Every build must apply the command alike.

@@ -27,6 +27,10 @@ pub struct NvmeExport {
     /// its authentication. Not before version 9.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, HostSecret>,
+    /// The NQNs of the hosts that were denied, the oldest first. They tell a repeated denial from a
+    /// mistyped one. Not before level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied: Vec<String>,
 }
 
 /// The key with which a host authenticates. `Debug` does not show it.
@@ -65,6 +69,13 @@ impl NvmeExport {
     /// Whether a host may connect without authentication.
     pub fn has_host_without_secret(&self) -> bool {
         self.hosts.keys().any(|host| !self.secrets.contains_key(host))
+    }
+
+    /// Whether a host is listed, or is known to have been.
+    pub fn knows_host(&self, nqn: &str) -> bool {
+        self.hosts.contains_key(nqn)
+            || self.secrets.contains_key(nqn)
+            || self.denied.iter().any(|denied| denied == nqn)
     }
 
     /// The number of a portal within this export.

@@ -27,7 +27,8 @@ pub(crate) fn exports(fixture: &Fixture) -> anyhow::Result<()> {
         Ok((is_same && export["portals"][0]["state"] == "serving").then_some(export))
     })?;
     let networks = ["127.0.0.0/8", "::1/128"];
-    let host = json!({ "nqn": "nqn.b:c/d", "networks": networks, "connected": false, "has_secret": false });
+    let host =
+        json!({ "nqn": "nqn.b:c/d", "networks": networks, "connected": false, "has_secret": true });
     assert_eq!(export["hosts"], json!([host]));
     assert_eq!(column(&fixture.json("GET /nvme")?, "volume"), "vm/a");
     assert_eq!(column(&fixture.json("GET /nvme?volume=c")?, "volume"), "");
@@ -54,6 +55,7 @@ fn refusals(fixture: &Fixture) -> anyhow::Result<()> {
         (r#"PUT /volumes/c/nvme {"hosts":["nqn.a"]}"#, "invalid", "networks=0"),
         (r#"PUT /volumes/c/nvme/hosts/nqn.a {"networks":["::/129"]}"#, "invalid", "not a network"),
         ("DELETE /volumes/vm%2Fa/nvme/hosts/nqn.B:c%2Fd", "invalid", "listed=nqn.b:c/d"),
+        ("DELETE /volumes/vm%2Fa/nvme/hosts/nqn.typo", "invalid", "no host was denied"),
         ("DELETE /volumes/c/nvme/hosts/web1", "invalid", "hostnqn"),
         ("DELETE /volumes/c/nvme/hosts/%FF", "invalid", "UTF-8"),
     ] {

@@ -379,7 +379,8 @@ impl Operator {
         let portal = self.site.portal.address;
         let line = match kind {
             "nvme" => {
-                format!("nvme export {name} --portal {portal} --allow {HOST} --from 127.0.0.0/8")
+                let access = format!("--allow {HOST} --from 127.0.0.0/8 --no-secret");
+                format!("nvme export {name} --portal {portal} {access}")
             }
             _ => format!("{kind} export {name} --socket {}", socket.display()),
         };

@@ -28,7 +28,11 @@ fn an_export_serves_its_hosts_and_only_them() -> anyhow::Result<()> {
     violations(&Path { digests: true, ..other.clone() })?;
     let mut greedy = greedy(&other, portal.nebd_of("vm")?, &mut controller)?;
 
-    cluster.spline(&["nvme", "deny", "vm", OTHER])?;
+    let mistyped = cluster.run(&format!("nvme deny vm {OTHER}x")).expect_err("denies nobody");
+    ensure!(format!("{mistyped:#}").contains("no host was denied"), "{mistyped:#}");
+    for _ in 0..2 {
+        cluster.spline(&["nvme", "deny", "vm", OTHER])?;
+    }
     until_closed(&mut greedy.admin.socket)?;
     controller.io.fetch(Command::io(2, 0, 4096))?;
 
@@ -40,7 +44,19 @@ fn an_export_serves_its_hosts_and_only_them() -> anyhow::Result<()> {
     let _ = controller.io.socket.write_all(&late[100..]);
     until_closed(&mut controller.io.socket)?;
     assert_eq!(again.io.fetch(Command::io(2, 0, 512))?, [9; 512]);
+    default_secret(&cluster, &path)?;
     given_secret(&cluster, &mut again)
+}
+
+/// Whoever only claims the NQN of a new host gets no disk.
+fn default_secret(cluster: &Cluster, path: &Path) -> anyhow::Result<()> {
+    let host = "nqn.2014-08.org.example:new";
+    let export = cluster.run(&format!("nvme export vm --allow {host} --from 127.0.0.0/8"))?;
+    ensure!(export["secret"].is_string(), "{export}");
+
+    let refused = Path { host: host.into(), ..path.clone() }.connect().expect_err("has no secret");
+    ensure!(refused.to_string().contains("status=0x191"), "{refused}");
+    Ok(())
 }
 
 /// A connected host gets a secret of its own, and may authenticate on its live queues.

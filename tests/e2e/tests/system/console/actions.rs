@@ -149,8 +149,12 @@ fn nvme(console: &Console) -> anyhow::Result<()> {
     console.act("", "Set portals", &[&portals], "nvme export restored --portal")?;
     console.reads("nvme connect -t tcp -a ::1 -s 1 -n nqn.")?;
     let fields = [&format!("nqn={HOST}"), "networks=127.0.0.0/8, ::1"];
-    let command = format!("nvme allow restored {HOST} --from 127.0.0.0/8 ::1");
-    console.act("", "Allow host", &fields, &command)?;
+    console.begin("", "Allow host", &fields)?;
+    console.reads(&format!("spline nvme allow restored {HOST} --from 127.0.0.0/8 ::1 --secret"))?;
+    console.submit()?;
+    console.reads("--dhchap-secret DHHC-1:00:")?;
+    console.browser.click("//dialog//button[.='Done']")?;
+    console.browser.see_no("//dialog")?;
     console.browser.click(&format!("{}//code", row(HOST)))?;
     console.look("nvme-export")?;
 

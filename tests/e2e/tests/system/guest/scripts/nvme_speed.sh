@@ -35,7 +35,7 @@ measure() {
 }
 
 portal() {
-	eval "$(spline nvme export disk --allow $host --from 127.0.0.1/32 | grep 'nvme connect')"
+	eval "$(spline nvme export disk --allow $host --from 127.0.0.1/32 --no-secret | grep 'nvme connect')"
 	measure portal
 	spline nvme rm disk --force
 }

@@ -55,7 +55,11 @@ impl Lab {
         let portals = [first, cluster.start_portal("portal2", &socket)?];
 
         cluster.create_volume(VOLUME, "128M")?;
-        cluster.spline(&["nvme", "export", VOLUME, "--allow", HOSTS[0], "--from", NETWORK])?;
+        // Debian 12's kernel cannot authenticate.
+        let first_host = HOSTS[0];
+        cluster.run(&format!(
+            "nvme export {VOLUME} --allow {first_host} --from {NETWORK} --no-secret"
+        ))?;
         Ok(Self { portals, second_gateway, cluster })
     }
 
@@ -188,10 +192,13 @@ fn share_and_deny(lab: &Lab, first: &mut Guest) -> Result<()> {
     let connect = lab.connect_lines()?;
     let is_refused = format!("is records 0; ({connect}) || true; is controllers ''");
     shell(&mut second, &is_refused)?;
-    lab.cluster.spline(&["nvme", "allow", VOLUME, HOSTS[1], "--from", "198.51.100.0/24"])?;
+    let allow = |network| {
+        lab.cluster.spline(&["nvme", "allow", VOLUME, HOSTS[1], "--from", network, "--no-secret"])
+    };
+    allow("198.51.100.0/24")?;
     shell(&mut second, &is_refused)?;
 
-    lab.cluster.spline(&["nvme", "allow", VOLUME, HOSTS[1], "--from", NETWORK])?;
+    allow(NETWORK)?;
     shell(&mut second, &format!("{connect}; await_both_paths"))?;
     first.tell("region 200 0xaa randwrite")?;
     shell(&mut second, "region 208 0xbb randwrite")?;
@@ -276,8 +283,11 @@ fn linux_proves_that_it_has_its_secret_also_after_a_failover() -> Result<()> {
     Lab::run(|lab| {
         let mut guest = lab.boot_suite(0, Suite::Trixie)?;
         let allow = |flag| lab.lines_of(&["allow", VOLUME, HOSTS[0], "--from", NETWORK, flag]);
-        let (without, wrong, right) =
-            (lab.connect_lines()?, allow("--secret")?, allow("--new-secret")?);
+        let without = lab.connect_lines()?;
+        lab.cluster.spline(&["nvme", "deny", VOLUME, HOSTS[0]])?;
+        let wrong = lab.lines_of(&["export", VOLUME, "--allow", HOSTS[0], "--from", NETWORK])?;
+        ensure!(wrong.contains("--dhchap-secret"), "a new host has no secret: {wrong}");
+        let right = allow("--new-secret")?;
         ensure!(wrong != right && right == allow("--secret")?);
         let is_refused =
             |lines: &str| format!("({}) || true; await controllers ''", lines.replace(';', " ||"));
