@@ -30,9 +30,8 @@ pub mod storage;
 pub use config::{CarrierUse, Config};
 pub use node::Retired;
 pub use node::restore::owner::keep_owner;
-pub use node::restore::{Source, restore_with_key};
+pub use node::restore::{Restore, Source};
 pub use ops::hosts::own_certificate::trust_for;
-pub use service::restore_server::serve as serve_catalogues;
 
 use anyhow::{Context as _, bail};
 use futures_util::FutureExt;
@@ -57,6 +56,20 @@ use storage::meta_log::MetaLog;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
+
+/// Restores the metadata to `config.data_dir`, which must be empty unless it is the source. Blocks
+/// while it reads and writes.
+///
+/// # Errors
+/// If the source or the key cannot be read, the source is in use, `data_dir` has other files, the
+/// old group still works, or too few chunkservers answer. Nothing has changed then.
+pub fn restore<'a>(
+    request: Restore<'a>,
+    config: &'a Config,
+) -> futures_util::future::LocalBoxFuture<'a, anyhow::Result<()>> {
+    // Boxed for the same reason as `Mds::start`.
+    Box::pin(node::restore::restore(request, config, service::restore_server::serve))
+}
 
 /// How long a shutdown waits for requests in progress.
 const DRAIN_LIMIT: Duration = Duration::from_secs(2);

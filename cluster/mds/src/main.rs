@@ -3,7 +3,7 @@
 use clap::{Parser, Subcommand};
 use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
-use spline_mds::{Config, Mds, Retired, Source, restore_with_key};
+use spline_mds::{Config, Mds, Restore, Retired, Source};
 use spline_process::config::address::{self, Listen};
 use spline_process::config::path;
 use spline_process::flags::{exit_code, override_list, override_with};
@@ -55,9 +55,9 @@ struct Flags {
 /// Tasks that the program can carry out instead of serving.
 #[derive(Subcommand)]
 enum Action {
-    /// Bring lost metadata back, as a group of one server. Start the server afterwards: it asks
-    /// chunkservers and gateways what has happened since the copy was made. Refused while a
-    /// majority of the old servers answers
+    /// Bring lost metadata back, as a group of one server. It takes the newest of COPY and the
+    /// catalogues that chunkservers keep, so they must know this server's address. Start the server
+    /// afterwards. Refused while a majority of the old servers answers
     #[command(after_help = "Example:\n  sudo spline-mds restore /backup/today\n\n\
                             Without --config and --data-dir it reads /etc/spline/mds.toml. The files \
                             get the owner of data_dir.")]
@@ -66,16 +66,23 @@ enum Action {
         /// server's data_dir
         #[arg(required_unless_present = "from_chunkservers")]
         copy: Option<PathBuf>,
-        /// Take the catalogue that chunkservers keep. They must know this server's address
+        /// Restore without COPY, from the catalogues alone
         #[arg(long, conflicts_with = "copy")]
         from_chunkservers: bool,
         /// The authority's key from a backup, if it does not lie beside the copy as COPY.key
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
         /// COPY is a data_dir that has all changes, so a salvage may rely on it. spline cluster
-        /// recover checks that, and sets this flag
+        /// recover --stopped-at-once sets this flag
         #[arg(long, requires = "copy")]
         up_to_date: bool,
+        /// Ignore the catalogues, and undo the changes since COPY was made: removed tokens work
+        /// again, and newer volumes lose their names and keys
+        #[arg(long, requires = "copy", conflicts_with_all = ["up_to_date", "ignore_silent"])]
+        go_back: bool,
+        /// Go on although most of the chunkservers that keep the catalogue are lost
+        #[arg(long)]
+        ignore_silent: bool,
     },
 }
 
@@ -116,14 +123,16 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
     spline_trust::install(spline_mds::trust_for(&config)?);
-    if let Some(Action::Restore { copy, key, up_to_date, .. }) = &flags.action {
+    if let Some(Action::Restore { copy, key, up_to_date, go_back, ignore_silent, .. }) = &flags.action {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = match copy.as_deref() {
             Some(dir) if *up_to_date => Source::UpToDate(dir),
+            Some(path) if *go_back => Source::GoBack(path),
             Some(path) => Source::Path(path),
-            None => Source::Chunkservers(spline_mds::serve_catalogues),
+            None => Source::Chunkservers,
         };
-        let restored = runtime.block_on(restore_with_key(source, key.as_deref(), &config));
+        let request = Restore { source, key: key.as_deref(), ignores_silent: *ignore_silent };
+        let restored = runtime.block_on(spline_mds::restore(request, &config));
         // A restore that fails may leave files too.
         restored.and(spline_mds::keep_owner(&config))?;
         println!("restored to {}; start the server now", config.data_dir.display());

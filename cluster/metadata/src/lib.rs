@@ -33,6 +33,7 @@ pub mod row_key;
 pub mod rows;
 mod salvage;
 pub mod schedule_rule;
+pub mod secrets;
 pub mod segment;
 pub mod shadow;
 pub mod snapshots;

@@ -7,6 +7,7 @@
 
 mod eras;
 mod layers;
+mod older_copy;
 
 use super::record::file_systems::FileSystem;
 use super::record::keys::Encryption;
@@ -31,7 +32,11 @@ impl MetaState {
     /// Turns a backup into the first state of a new history. It has a log of its own, so this is no
     /// command.
     pub fn begin_recovery(&mut self, now_ms: u64) {
-        self.restore_whole_trash(now_ms);
+        if self.format_level() >= Level::NEWEST_RESTORES {
+            self.prolong_trash(now_ms);
+        } else {
+            self.restore_whole_trash(now_ms);
+        }
         self.distrust_mirrors();
         let unfinished = self.counters.restored.take().filter(|restored| restored.recovering);
         let last_copyset = self.copysets.keys().last().filter(|_| self.has_pools());
@@ -49,7 +54,8 @@ impl MetaState {
 
         // Deleted volumes too: a catalogue lacks their segments, and the inventory passes over a
         // volume whose writer was heard.
-        for volume in self.volumes.values_mut().chain(self.snapshots.retired.values_mut()) {
+        let deleted = self.trash.values_mut().chain(self.snapshots.retired.values_mut());
+        for volume in self.volumes.values_mut().chain(deleted) {
             let is_unheard = volume.writer == Some(Writer::Unheard)
                 && (volume.epoch.get() <= self.counters.epoch_floor || has_unopened_epoch(volume));
             volume.writer = (is_unheard || volume.session.is_some()).then_some(Writer::Unheard);
@@ -250,6 +256,7 @@ impl MetaState {
             self.find_tenant(Tenant { id: id.tenant(), name });
         }
 
+        self.restore_if_reopened(*id, *epoch, now_ms);
         let mut volume = match (self.volume(*id), recovery_report) {
             (Some(volume), None) if self.may_claim(volume, *epoch) => volume.clone(),
             (Some(volume), Some(_))
@@ -372,6 +379,7 @@ impl MetaState {
         }
         let epoch = Some(found.epoch).filter(|it| self.believes(id, it.get())).unwrap_or_default();
 
+        self.restore_if_reopened(id, epoch, now_ms);
         let mut volume = match self.owner(id) {
             Some(volume) if volume.writer == Some(Writer::Heard) && volume.epoch >= epoch => {
                 return Ok(());
@@ -410,9 +418,11 @@ impl MetaState {
         Ok(())
     }
 
-    /// The row of a volume of which only the id is known.
+    /// The row of a volume of which only the id is known. The cluster may have got its first key
+    /// after the copy was made, so a copy without keys does not prove that the volume is plain.
     fn nameless(&self, id: VolumeId, now_ms: u64) -> Result<Volume, Refusal> {
-        let encryption = if self.has_keys() { Encryption::Unknown } else { Encryption::Plain };
+        let may_have_key = self.format_level() >= Level::NEWEST_RESTORES || self.has_keys();
+        let encryption = if may_have_key { Encryption::Unknown } else { Encryption::Plain };
         let mut new = NewVolume::plain(self.found_name(id)?, SEGMENT_BYTES, now_ms);
         new.attributes.encryption = encryption;
         Ok(Volume::new(id, new))

@@ -160,11 +160,11 @@ impl MetaState {
     }
 }
 
-fn write<T: Serialize>(row: &T) -> Vec<u8> {
+pub(crate) fn write<T: Serialize>(row: &T) -> Vec<u8> {
     serde_json::to_vec(row).expect("rows hold only what JSON can write")
 }
 
-fn read<T: DeserializeOwned>(key: Key, row: &[u8]) -> Result<T, String> {
+pub(crate) fn read<T: DeserializeOwned>(key: Key, row: &[u8]) -> Result<T, String> {
     serde_json::from_slice(row)
         .map_err(|error| format!("damaged metadata row: key={key:?} error={error}"))
 }

@@ -9,7 +9,7 @@ use crate::command::pools::TrashCommand;
 use crate::command::snapshots::SnapshotDisposal;
 use crate::command::{Answer, Outcome};
 use crate::refusal::Refusal;
-use spline_types::{VolumeId, VolumeName};
+use spline_types::{Epoch, Level, VolumeId, VolumeName};
 use std::ops::Bound::{Excluded, Unbounded};
 
 /// The label for the name of a volume that a restore of the metadata has taken out.
@@ -128,17 +128,43 @@ impl MetaState {
         }
     }
 
-    /// Takes all volumes out of the trash of a restored backup. Any of them may have been taken out
-    /// after the backup was made, and nobody could tell. Or a newer volume may have taken its name,
-    /// whose guest must not get the old data: so that name goes into a label.
-    pub(super) fn restore_whole_trash(&mut self, now_ms: u64) {
-        for (id, old) in Vec::from_iter(self.trash().map(|(it, _)| (it.id, it.name.to_string()))) {
-            if let Ok(name) = self.found_name(id) {
-                self.take_out(id, name, now_ms);
-                self.change_volume(id, |volume| {
-                    volume.attributes.labels.insert(DELETED_AS.into(), old);
-                });
-            }
+    /// Takes all volumes out of the trash of an old copy. Any of them may have been taken out after
+    /// the copy was made, and nobody could tell.
+    pub fn restore_whole_trash(&mut self, now_ms: u64) {
+        for id in Vec::from_iter(self.trash.keys().copied()) {
+            self.take_out_as_found(id, now_ms);
+        }
+    }
+
+    /// Gives each volume in the trash of a recent copy its whole time again, because it may have
+    /// been taken out in the last moment.
+    pub(super) fn prolong_trash(&mut self, now_ms: u64) {
+        for trashed in self.trash.values_mut().filter_map(|volume| volume.trashed.as_mut()) {
+            let time_ms = trashed.expires_ms.saturating_sub(trashed.deleted_ms);
+            trashed.expires_ms = trashed.expires_ms.max(now_ms.saturating_add(time_ms));
+        }
+    }
+
+    /// Takes a volume out of the trash of restored metadata if a copyset or a gateway knows a later
+    /// `epoch`: it was taken out and opened after the copy was made.
+    pub(super) fn restore_if_reopened(&mut self, id: VolumeId, epoch: Epoch, now_ms: u64) {
+        let is_reopened = |volume: &Volume| volume.epoch < epoch && self.predates_restore(volume);
+        if self.format_level() >= Level::NEWEST_RESTORES
+            && self.trash.get(&id).is_some_and(is_reopened)
+        {
+            self.take_out_as_found(id, now_ms);
+        }
+    }
+
+    /// A newer volume may have taken the name, and its guest must not get the old data. So the name
+    /// goes into a label.
+    fn take_out_as_found(&mut self, id: VolumeId, now_ms: u64) {
+        let Some(old) = self.trash.get(&id).map(|volume| volume.name.to_string()) else { return };
+        if let Ok(name) = self.found_name(id) {
+            self.take_out(id, name, now_ms);
+            self.change_volume(id, |volume| {
+                volume.attributes.labels.insert(DELETED_AS.into(), old);
+            });
         }
     }
 }

@@ -10,12 +10,14 @@
 mod hex;
 mod key_dir;
 mod names;
+mod sealing_key;
 mod volume_key;
 mod wrapped_key;
 mod wrapping_key;
 
 pub use key_dir::{DEFAULT_DIR, KeyDir, KeyError};
 pub use names::{KeyId, KeyName};
+pub use sealing_key::SealingKey;
 pub use volume_key::{UNIT_BYTES, VolumeKey};
 pub use wrapped_key::WrappedKey;
 pub use wrapping_key::{PublicKey, WrappingKey};

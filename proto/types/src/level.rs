@@ -77,6 +77,10 @@ impl Level {
     pub const DENIED_HOSTS: Self = Self::SEEDED_CHECKSUMS;
     /// A mount's direct read names the log position that its replica must have applied.
     pub const READ_POSITIONS: Self = Self::SEEDED_CHECKSUMS;
+    /// The secrets in a catalogue are sealed.
+    pub const SEALED_CATALOGUES: Self = Self::SEEDED_CHECKSUMS;
+    /// Restored metadata keeps its trash, and takes no volume that it finds for plain.
+    pub const NEWEST_RESTORES: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.
     const OWN: Self = Self::SEEDED_CHECKSUMS;
 

@@ -76,15 +76,15 @@ pub fn wait_for_warning(cluster: &Cluster, kind: &str) -> anyhow::Result<Value> 
     })
 }
 
-/// Replaces the metadata of a cluster with one metadata server by a backup, and waits for the end
-/// of the recovery.
+/// Takes the metadata of a cluster with one metadata server back to a backup, whatever the
+/// catalogues have, and waits for the end of the recovery.
 ///
 /// # Errors
 /// Why the restore or the recovery has failed.
 pub fn restore_metadata(cluster: &mut Cluster, backup: &Path) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     std::fs::remove_dir_all(cluster.metadata_dir(0))?;
-    tool::run(cluster.mds.command().arg("restore").arg(backup))?;
+    tool::run(cluster.mds.command().args(["restore", "--go-back"]).arg(backup))?;
     cluster.mds.start()?;
     // Until then, the metadata server calls no volume missing.
     wait_calmly("the recovery", RECOVERY_LIMIT, || {

@@ -442,7 +442,7 @@ impl Cluster {
                 let config = self.mds_config(node);
                 if let Some(source) = node.restores_from.get() {
                     kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
-                    if let Err(error) = spline_mds::restore_with_key(source, None, &config).await {
+                    if let Err(error) = spline_mds::restore(source.into(), &config).await {
                         trace::event(format_args!("restore has failed: {error:#}"));
                         return Ok(());
                     }

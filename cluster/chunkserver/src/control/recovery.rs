@@ -3,7 +3,7 @@
 //!
 //! [`RecoveryReporter::run`] loops from start to shutdown, beside the heartbeat, because its
 //! messages may be large. [`transport`] sends them. It changes no replica. Must not know: generated
-//! types, what a catalogue contains.
+//! types, the rows of a catalogue.
 
 mod metadata_copy;
 pub(crate) mod transport;

@@ -277,7 +277,7 @@ async fn lead(group: &Group) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::fixtures::config_in;
-    use crate::node::restore::{Source, restore_with_key};
+    use crate::node::restore::Source;
 
     #[tokio::test]
     async fn no_second_cluster_is_founded_on_a_host_that_has_joined() {
@@ -307,7 +307,7 @@ mod tests {
         state.apply(&Command::Found { cluster: random_id() }).expect("founded");
         std::fs::create_dir(&copy).expect("made");
         Store::open(&copy.join(TABLES)).expect("opens").replace(&state, None).expect("written");
-        restore_with_key(Source::Path(&copy), None, &config)
+        crate::restore(Source::GoBack(&copy).into(), &config)
             .await
             .expect("the other remedy works too");
     }
@@ -316,11 +316,7 @@ mod tests {
     async fn no_server_starts_while_a_restore_runs() {
         let dir = tempfile::tempdir().expect("directory");
         let config = config_in(dir.path());
-        let mut restoring = std::pin::pin!(restore_with_key(
-            Source::Chunkservers(crate::service::restore_server::serve),
-            None,
-            &config
-        ));
+        let mut restoring = std::pin::pin!(crate::restore(Source::Chunkservers.into(), &config));
         assert!(
             futures_util::FutureExt::now_or_never(&mut restoring).is_none(),
             "it waits for chunkservers"

@@ -1,5 +1,5 @@
-//! `spline-mds restore`: makes the data directory of a group of one, with a new history, from any
-//! copy of the metadata.
+//! `spline-mds restore`: makes the data directory of a group of one, with a new history, from the
+//! newest of a named copy of the metadata and the chunkservers' catalogues.
 //!
 //! Only the tables are written. When the server starts on them, [`crate::ops::recovery`] brings
 //! them up to date. A restore that is interrupted leaves nothing that serves, and can be repeated.
@@ -13,14 +13,18 @@ use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::node::data_dir::{self, UNFINISHED};
 use crate::node::members;
-use crate::ops::hosts::{keyring, policy};
-use crate::storage::dump;
+use crate::ops::hosts::keyring::{self, Keys};
+use crate::ops::hosts::policy;
+use crate::storage::catalogue::{self, MetadataCopy};
 use crate::storage::tables::{ReadLock, Store, TABLES};
 use anyhow::{Context, bail, ensure};
-use catalogue_fetch::Gathering;
+use catalogue_fetch::{Found, Gathering, Search};
 use futures_util::future::LocalBoxFuture;
 use spline_atomic_file::{create_private, sync_directory};
 use spline_metadata::MetaState;
+use spline_metadata::command::Command;
+use spline_metadata::record::audit::{End, Entry};
+use spline_trust::Policy;
 use spline_types::Level;
 use spline_types::ordered::set_of;
 use std::fs::{self, File};
@@ -35,61 +39,119 @@ const LEFT_OVER: [&str; 5] =
 /// Longest wait for a connection to an old server. One that runs accepts sooner.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
-/// Where the metadata comes from.
+/// Where the metadata comes from. Except with `GoBack`, a newer catalogue takes its place, and it
+/// only adds its segments and its audit log.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
-    /// A file from `spline mds backup`, or a data directory of any build, which may be the
-    /// configured one.
+    /// A file from `spline mds backup`, a catalogue that was set aside, or a data directory of any
+    /// build, which may be the configured one.
     Path(&'a Path),
     /// The data directory of a server that had all changes when the others were lost.
     UpToDate(&'a Path),
-    /// The catalogue that chunkservers keep, and the server that they send it to.
-    Chunkservers(CatalogueServer),
+    /// As `Path`, but no chunkserver is asked, so all later changes are undone.
+    GoBack(&'a Path),
+    /// Only the catalogues that chunkservers keep.
+    Chunkservers,
+}
+
+impl<'a> Source<'a> {
+    const fn path(self) -> Option<&'a Path> {
+        match self {
+            Self::Path(path) | Self::UpToDate(path) | Self::GoBack(path) => Some(path),
+            Self::Chunkservers => None,
+        }
+    }
+}
+
+/// What an operator asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Restore<'a> {
+    /// The copy.
+    pub source: Source<'a>,
+    /// A file with the authority's key, if none lies with the source.
+    pub key: Option<&'a Path>,
+    /// Go on although most of the chunkservers that keep the catalogue do not answer.
+    pub ignores_silent: bool,
+}
+
+impl<'a> From<Source<'a>> for Restore<'a> {
+    fn from(source: Source<'a>) -> Self {
+        Self { source, key: None, ignores_silent: false }
+    }
 }
 
 /// Serves the calls of chunkservers during a restore, until it is dropped.
 pub(crate) type CatalogueServer =
     fn(TcpListener, Gathering) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
-/// Restores to `config.data_dir`, which must be empty unless it is the source. `key` is a file
-/// with the authority's key. Blocks while it reads and writes.
-///
-/// # Errors
-/// If the source or that file can not be read, the source is in use, `data_dir` has other files, or
-/// the old group still works. Nothing has changed then.
-pub fn restore_with_key<'a>(
-    source: Source<'a>,
-    key: Option<&'a Path>,
-    config: &'a Config,
-) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-    // Boxed for the same reason as `Mds::start`.
-    Box::pin(restore_from(source, key, config))
-}
-
-async fn restore_from(
-    source: Source<'_>,
-    key: Option<&Path>,
+/// Does the work of [`crate::restore`].
+pub(crate) async fn restore(
+    request: Restore<'_>,
     config: &Config,
+    server: CatalogueServer,
 ) -> anyhow::Result<()> {
-    let (source, is_up_to_date) = match source {
-        Source::UpToDate(path) => {
-            ensure!(path.is_dir(), "only a data_dir can be up to date: path={}", path.display());
-            (Source::Path(path), true)
-        }
-        other => (other, false),
-    };
+    let source = request.source;
+    if let Source::UpToDate(path) = source {
+        ensure!(path.is_dir(), "only a data_dir can be up to date: path={}", path.display());
+    }
     let dir = &config.data_dir;
     fs::create_dir_all(dir).with_context(|| {
         format!("can not create the data directory: data_dir={}", dir.display())
     })?;
     let _alone = data_dir::lock(dir)?;
+    ensure_free(dir, source)?;
 
-    let is_in_place = match source {
-        Source::Path(path) | Source::UpToDate(path) => {
-            path.canonicalize().ok() == Some(dir.canonicalize()?)
+    let keys = keys::read(source, request.key, dir)?;
+    let mut own = spline_trust::current().dir().and_then(policy::load);
+    // The lock keeps a server from starting on the old tables meanwhile.
+    let (named, _lock) = match source.path() {
+        Some(path) if path.is_dir() => {
+            let (copy, lock) = read_dir(path, &dir.join(UNFINISHED))?;
+            (Some(copy), Some(lock))
         }
-        Source::Chunkservers(_) => false,
+        Some(path) => {
+            let authorities = Vec::from_iter(keys.values().cloned());
+            let read = fs::read(path).and_then(|bytes| catalogue::read(&bytes, &authorities));
+            (Some(read.with_context(|| format!("can not restore path={}", path.display()))?), None)
+        }
+        None => (None, None),
     };
+
+    let mut found = match (source, named) {
+        (Source::GoBack(_), Some(newest)) => Found { newest, older: None, is_recent: false },
+        (_, named) => {
+            let search = prepare_search(named, own.as_ref(), &keys, config).await?;
+            let listener = TcpListener::bind(config.listen).await.with_context(|| {
+                format!(
+                    "can not listen for chunkservers; is the metadata server stopped: listen={}",
+                    config.listen
+                )
+            })?;
+            let search = Search { ignores_silent: request.ignores_silent, ..search };
+            catalogue_fetch::gather(listener, server, search).await?
+        }
+    };
+    if source.path().is_none() {
+        // Without any catalogue, the authorities are those that the chunkservers have just
+        // accepted.
+        own = own.or_else(|| keys::first_policy(found.newest.state.cluster()));
+    }
+
+    restore_hosts(&mut found.newest.state, own.as_ref(), &keys, config)?;
+    require_dead(&found.newest.state, config).await?;
+    if !keys.is_empty() {
+        keyring::write(dir, &keys).with_context(|| {
+            format!("can not write the authority's key: data_dir={}", dir.display())
+        })?;
+    }
+    install(&first_state(found, request)?, dir).with_context(|| {
+        format!("can not write the tables, repeat the restore: data_dir={}", dir.display())
+    })
+}
+
+fn ensure_free(dir: &Path, source: Source) -> anyhow::Result<()> {
+    let is_in_place =
+        source.path().and_then(|path| path.canonicalize().ok()) == Some(dir.canonicalize()?);
     let mut others = fs::read_dir(dir)?
         .flatten()
         .filter(|entry| LEFT_OVER.iter().all(|name| entry.file_name() != *name));
@@ -98,43 +160,57 @@ async fn restore_from(
         "data_dir has something already, move it away first: path={}",
         dir.display()
     );
-    let unfinished = dir.join(UNFINISHED);
+    Ok(())
+}
 
-    let keys = keys::read(source, key, dir)?;
-    let mut own = spline_trust::current().dir().and_then(policy::load);
+/// Lets this process accept chunkservers, by the newer of the source's policy and the host's `own`.
+async fn prepare_search(
+    source: Option<MetadataCopy>,
+    own: Option<&Policy>,
+    keys: &Keys,
+    config: &Config,
+) -> anyhow::Result<Search> {
+    let state = source.as_ref().map(|copy| &copy.state);
+    let register = state.map(|state| state.register().clone()).unwrap_or_default();
+    keys::certify_process(keys, &register, config)?;
 
-    // The lock keeps a server from starting on the old tables meanwhile.
-    let (mut state, _lock) = match source {
-        Source::Path(path) if path.is_dir() => {
-            read_dir(path, &unfinished).map(|(state, lock)| (state, Some(lock)))?
-        }
-        Source::Path(path) | Source::UpToDate(path) => {
-            let read = fs::read(path).and_then(|bytes| dump::read(&bytes));
-            (read.with_context(|| format!("can not restore path={}", path.display()))?.0, None)
-        }
-        Source::Chunkservers(server) => {
-            let listener = TcpListener::bind(config.listen).await.with_context(|| {
-                format!(
-                    "can not listen for chunkservers; is the metadata server stopped: listen={}",
-                    config.listen
-                )
-            })?;
-            keys::certify_process(&keys, &Default::default(), config)?;
-            if let Some(own) = &own {
-                spline_trust::current().apply(own.clone())?;
-            }
-            let state = catalogue_fetch::gather(listener, server).await?;
-            // Without any catalogue, the authorities are those that the chunkservers have just
-            // accepted.
-            own = own.or_else(|| keys::first_policy(state.cluster()));
-            (state, None)
-        }
-    };
+    let own = own.filter(|own| state.is_none_or(|state| state.cluster() == own.cluster));
+    let of_source = state.filter(|state| state.register().exists()).map(policy::of);
+    let newest = of_source.into_iter().chain(own.cloned()).max_by_key(|it| it.revision);
+    // A chunkserver must not be able to invent tokens or hosts. With all keys, that is detected.
+    let has_all_keys = newest.as_ref().is_some_and(|policy| {
+        policy.authorities.iter().all(|authority| keys.contains_key(&authority.fingerprint()))
+    });
+    let is_sealing = state.is_some_and(|state| state.format_level() >= Level::SEALED_CATALOGUES);
+    if let Some(policy) = newest
+        && spline_trust::current().dir().is_some()
+    {
+        spline_trust::current().apply(policy)?;
+    }
+
+    if let Some(state) = state {
+        // Chunkservers would not call while the old group works.
+        require_dead(state, config).await?;
+    }
+    Ok(Search {
+        source,
+        authorities: keys.values().cloned().collect(),
+        requires_seal: is_sealing && has_all_keys,
+        ignores_silent: false,
+    })
+}
+
+fn restore_hosts(
+    state: &mut MetaState,
+    own: Option<&Policy>,
+    keys: &Keys,
+    config: &Config,
+) -> anyhow::Result<()> {
     state.format_level().ensure_known().map_err(anyhow::Error::msg)?;
-    state.restore_hosts(own.as_ref(), unix_ms())?;
+    state.restore_hosts(own, unix_ms())?;
     if state.register().exists() && spline_trust::current().dir().is_some() {
-        keys::certify_process(&keys, state.register(), config)?;
-        spline_trust::current().apply(policy::of(&state))?;
+        keys::certify_process(keys, state.register(), config)?;
+        spline_trust::current().apply(policy::of(state))?;
         if state.register().newest().is_some_and(|newest| !keys.contains_key(&newest)) {
             tracing::warn!(
                 "the authority's key is missing, so no host can join or renew: copy a backup's \
@@ -143,33 +219,76 @@ async fn restore_from(
             );
         }
     }
+    Ok(())
+}
 
-    require_dead(&state, config).await?;
-    if !keys.is_empty() {
-        keyring::write(dir, &keys).with_context(|| {
-            format!("can not write the authority's key: data_dir={}", dir.display())
-        })?;
+/// The first state of the new history.
+fn first_state(found: Found, request: Restore) -> anyhow::Result<MetaState> {
+    let Found { newest: MetadataCopy { mut state, lacks_secrets, .. }, older, is_recent } = found;
+    let now_ms = unix_ms();
+    if lacks_secrets {
+        tracing::warn!(
+            "no key opens the catalogue's secrets, so webhooks and single sign-on are removed, and \
+             NVMe hosts need new secrets; to keep them, empty data_dir and restore with --key"
+        );
     }
-
     if state.format_level() < Level::MANAGED {
         tracing::warn!(
             "the copy is from before the cluster was upgraded: the previous build can not start \
              on the restored data_dir, and no volume opens until the chunkservers run this build"
         );
     }
+
+    let is_up_to_date = matches!(request.source, Source::UpToDate(_)) && older.is_none();
+    let mut written = Vec::new();
+    if let Some(older) = older {
+        tracing::info!("a catalogue is newer than the source, which adds segments and audit log");
+        written = state.written_since(&older);
+        state = state.completed_by(&older).map_err(anyhow::Error::msg)?;
+    }
+    if !is_recent && !is_up_to_date {
+        state.restore_whole_trash(now_ms);
+    }
+    record_flags(&mut state, request, now_ms)?;
+
     state.forget_members();
     if is_up_to_date {
-        state.begin_recovery_up_to_date(unix_ms());
+        state.begin_recovery_up_to_date(now_ms);
     } else {
-        state.begin_recovery(unix_ms());
+        state.begin_recovery(now_ms);
     }
-    install(&state, dir).with_context(|| {
-        format!("can not write the tables, repeat the restore: data_dir={}", dir.display())
-    })
+    state.doubt_segments(&written);
+    Ok(state)
+}
+
+/// Adds to the audit log what the operator has asserted or accepted.
+fn record_flags(state: &mut MetaState, request: Restore, now_ms: u64) -> anyhow::Result<()> {
+    let mut details = Vec::new();
+    match request.source {
+        Source::UpToDate(_) => details.push("stopped_at_once=true"),
+        Source::GoBack(_) => details.push("go_back=true"),
+        Source::Path(_) | Source::Chunkservers => {}
+    }
+    details.extend(request.ignores_silent.then_some("ignore_silent=true"));
+    // Older levels have no audit log.
+    if details.is_empty() || state.format_level() < Level::SNAPSHOTS {
+        return Ok(());
+    }
+
+    let entry = Entry {
+        call: rand::random(),
+        ms: now_ms,
+        action: "mds.restore".to_owned(),
+        details: details.join(" "),
+        end: End::Ok,
+        ..Entry::default()
+    };
+    state.apply(&Command::Audit(entry.into(), None))?;
+    Ok(())
 }
 
 /// Reads the tables of a data directory. Works on a copy, because opening them writes.
-fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, ReadLock)> {
+fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetadataCopy, ReadLock)> {
     let path = from.display();
     let mut tables = File::open(from.join(TABLES))
         .with_context(|| format!("not a copy of a metadata server's data_dir: path={path}"))?;
@@ -180,7 +299,8 @@ fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetaState, ReadLock)> {
     let copied = create_private(copy).and_then(|mut to| std::io::copy(&mut tables, &mut to));
     let loaded = copied.and_then(|_| Store::open(copy)?.load());
     remove(copy)?;
-    Ok((loaded.with_context(|| format!("can not restore path={path}"))?.state, lock))
+    let loaded = loaded.with_context(|| format!("can not restore path={path}"))?;
+    Ok((MetadataCopy::unsealed(loaded.state, loaded.applied.map(|at| at.index)), lock))
 }
 
 /// Refuses while the old group can still decide: two groups would both hand out sessions.

@@ -221,7 +221,8 @@ async fn conclude(context: &Context, number: u64, given_up: Option<Step>) -> Res
             tracing::warn!(
                 volume = %volume.name,
                 "nobody knows what this clone was made from, so only its own blocks can be read; \
-                 restore the newest catalogue.NUMBER of a chunkserver to get the rest back"
+                 to get the rest back, restore the newest catalogue.NUMBER of a chunkserver with \
+                 --go-back"
             );
         }
         round.end();

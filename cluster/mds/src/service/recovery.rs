@@ -75,6 +75,7 @@ async fn attend(call: &Call, asked: pb::AttendRequest) -> Result<pb::AttendReply
     let kept = asked.catalogue.unwrap_or_default();
     let newer = metadata_copies::newer(
         &leadership.context,
+        &call.service.hosts.keyring,
         from.id,
         Revision { history: kept.history, index: kept.revision },
     )

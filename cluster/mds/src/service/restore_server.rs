@@ -1,5 +1,5 @@
-//! The server of `restore --from-chunkservers`. It takes catalogues, and tells all other callers to
-//! try again: if their calls were unknown here, guests would get errors.
+//! The server that runs during a restore. It takes catalogues, and tells all other callers to try
+//! again: if their calls were unknown here, guests would get errors.
 
 use super::recovery::MESSAGE_BYTES_MAX;
 use crate::node::restore::catalogue_fetch::Gathering;
@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 const INVENTORY: u64 = 1;
 
 /// Serves until it is dropped.
-pub fn serve(
+pub(crate) fn serve(
     listener: TcpListener,
     gathering: Gathering,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {

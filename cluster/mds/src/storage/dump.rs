@@ -20,6 +20,7 @@ use spline_metadata::row_key::Key;
 use spline_metadata::rows::Loading;
 use spline_raft::LogPosition;
 use spline_types::{ChunkserverId, CopysetId, Level, SegmentIndex, Versions, VolumeId};
+use std::borrow::Cow;
 use std::io;
 
 const MAGIC: &[u8] = b"SPLINEMD";
@@ -32,6 +33,14 @@ impl Store {
     /// # Errors
     /// If the tables can not be read.
     pub fn dump(&self, keep: impl Fn(&Key) -> bool) -> io::Result<Vec<u8>> {
+        self.dump_with(|key, row| Ok(keep(&key).then_some(Cow::Borrowed(row))))
+    }
+
+    /// As [`Self::dump`], with what `convert` returns in place of each row.
+    pub(crate) fn dump_with(
+        &self,
+        mut convert: impl for<'a> FnMut(Key, &'a [u8]) -> io::Result<Option<Cow<'a, [u8]>>>,
+    ) -> io::Result<Vec<u8>> {
         let reading = self.reading()?;
         let applied = reading.applied()?;
         let mut dump = MAGIC.to_vec();
@@ -42,10 +51,10 @@ impl Store {
             dump.put_u64_le(number);
         }
         reading.rows(|key, row| {
-            if keep(&key) {
+            if let Some(row) = convert(key, row)? {
                 put_key(&mut dump, key);
                 dump.put_u32_le(u32::try_from(row.len()).map_err(io::Error::other)?);
-                dump.put_slice(row);
+                dump.put_slice(&row);
             }
             Ok(())
         })?;
@@ -59,6 +68,14 @@ impl Store {
 /// # Errors
 /// If the bytes are no dump, are damaged or incomplete, or need a newer build.
 pub(crate) fn read(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> {
+    read_with(dump, |_, _| Ok(None))
+}
+
+/// As [`read`]. A row for which `replace` returns another one is read as that.
+pub(super) fn read_with(
+    dump: &[u8],
+    mut replace: impl FnMut(Key, &[u8]) -> Result<Option<Vec<u8>>, String>,
+) -> io::Result<(MetaState, Option<LogPosition>)> {
     let mut rest = checked(dump)?;
     check_format(rest.try_get_u32_le()?)?;
     let applied = take_position(&mut rest)?;
@@ -67,7 +84,8 @@ pub(crate) fn read(dump: &[u8]) -> io::Result<(MetaState, Option<LogPosition>)> 
         let key = take_key(&mut rest)?;
         let bytes = rest.try_get_u32_le()? as usize;
         let row = rest.split_off(..bytes).ok_or_else(|| damaged(dump))?;
-        loading.put(key, row).map_err(invalid)?;
+        let replaced = replace(key, row).map_err(invalid)?;
+        loading.put(key, replaced.as_deref().unwrap_or(row)).map_err(invalid)?;
     }
     Ok((loading.finish().map_err(invalid)?, applied))
 }
@@ -166,7 +184,7 @@ fn take_key(rest: &mut &[u8]) -> io::Result<Key> {
     })
 }
 
-fn damaged(dump: &[u8]) -> io::Error {
+pub(super) fn damaged(dump: &[u8]) -> io::Error {
     invalid(format!(
         "this copy of the metadata is damaged or incomplete, take another one: bytes={}",
         dump.len()

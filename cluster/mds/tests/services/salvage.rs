@@ -1,7 +1,7 @@
 //! What a salvage needs of the reports of leaders.
 
 use super::*;
-use spline_mds::{Source, restore_with_key};
+use spline_mds::{Source, restore};
 use spline_rpc::mds::recovery_client::RecoveryClient;
 use spline_rpc::mds::salvage_client::SalvageClient;
 use spline_scheduler::salvage_plan::TERM_STEP;
@@ -82,7 +82,7 @@ async fn the_whole_usage_is_asked_for_again_if_it_came_during_a_recovery() {
     lab.create("a", GIB).await.expect("created");
     let dir = lab.stop().await;
     let config = Config { data_dir: dir.path().into(), replicas: 1, copysets: 1, ..config() };
-    restore_with_key(Source::Path(dir.path()), None, &config).await.expect("restored");
+    restore(Source::GoBack(dir.path()).into(), &config).await.expect("restored");
     let mut lab = Lab::start(dir, config).await;
 
     let since = |usage_from| pb::HeartbeatRequest {

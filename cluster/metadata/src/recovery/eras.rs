@@ -114,7 +114,7 @@ impl MetaState {
         }
         self.end_layers(&all);
         for id in all {
-            if self.volume(id).is_none() && self.snapshots.of_volume(id).next().is_none() {
+            if !self.has_content(id) && self.snapshots.of_volume(id).next().is_none() {
                 self.erase_volume(id);
                 continue;
             }

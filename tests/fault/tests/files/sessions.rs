@@ -197,6 +197,7 @@ mod soak {
         let volumes = spline(cluster, "volume ls")?;
         let mut names = list(&volumes).iter().filter_map(|it| it["name"].as_str());
         let found = names.find(|it| it.starts_with("found-")).context(volumes.to_string())?;
+        cluster.spline(&["volume", "set", found, "encrypted=false"])?;
         ensure_refused(cluster, &["fs", "adopt", found], "export or mount it once")?;
         stop(&mut cluster.export(found, false)?.nebd)?;
         spline(cluster, &format!("fs adopt {found}"))?;

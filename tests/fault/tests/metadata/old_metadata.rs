@@ -79,6 +79,21 @@ fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<(
     cluster.mds.start()
 }
 
+fn restore_with(cluster: &mut Cluster, flag: &str, source: &Path) -> anyhow::Result<()> {
+    tool::run(cluster.mds.command().args(["restore", flag]).arg(source))?;
+    cluster.mds.start()
+}
+
+fn wait_for_catalogues(cluster: &Cluster, text: &str) -> anyhow::Result<()> {
+    retry("three catalogues", || {
+        for at in 0..3 {
+            let catalogue = fs::read(cluster.data_dir(at).join("catalogue"))?;
+            ensure!(String::from_utf8_lossy(&catalogue).contains(text));
+        }
+        Ok(())
+    })
+}
+
 fn wait_for_warning(cluster: &Cluster, kind: &str, is_shown: bool) -> anyhow::Result<()> {
     retry(kind, || {
         let status = cluster.status_json()?;
@@ -163,7 +178,7 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     let cut = cluster.dir().join("cut");
     fs::write(&cut, &fs::read(&file)?[..100])?;
     ensure_error(restore(&mut cluster, &cut), "damaged or incomplete")?;
-    restore(&mut cluster, &file)?;
+    restore_with(&mut cluster, "--go-back", &file)?;
     wait_until("the gateway to tell", START_LIMIT, || {
         cluster.spline(&["volume", "info", "later"]).map(Some)
     })?;
@@ -177,8 +192,46 @@ fn a_backup_is_brought_up_to_date_although_its_server_is_killed() -> anyhow::Res
     mark(&grown, &[65, 66])?;
     cluster.gateway.restart()?;
     has_marks(&grown, &[64, 65, 66, 128])?;
-    has_marks(&cluster.export(&format!("found-{nameless}"), false)?, &[1, 70])?;
+    let found = format!("found-{nameless}");
+    cluster.spline(&["volume", "set", &found, "encrypted=false"])?;
+    has_marks(&cluster.export(&found, false)?, &[1, 70])?;
     workload.finish_after(PROGRESS)
+}
+
+#[test]
+fn newer_catalogues_win_over_a_backup_unless_the_operator_goes_back() -> anyhow::Result<()> {
+    const URL: &str = "http://127.0.0.1:9/hook/a-secret";
+    let mut cluster = start(Shape::default())?;
+    let trashed = closed(&cluster, "trashed", &[3])?.to_string();
+    cluster.spline(&["token", "add", "leaked", "--role", "admin"])?;
+    let file = backup(&cluster)?;
+
+    cluster.spline(&["token", "rm", "leaked"])?;
+    cluster.spline(&["webhook", "add", "chat", URL, "--force"])?;
+    cluster.spline(&["cluster", "set", "trash_time=1d"])?;
+    cluster.spline(&["volume", "rm", "trashed", "--yes"])?;
+    closed(&cluster, "newer", &[1, 70])?;
+    wait_for_catalogues(&cluster, "newer")?;
+    let catalogue = fs::read(cluster.data_dir(0).join("catalogue"))?;
+    ensure!(!String::from_utf8_lossy(&catalogue).contains(URL), "a secret is in plain text");
+
+    let lists = |cluster: &Cluster, kind: &str, name: &str| {
+        anyhow::Ok(cluster.spline(&[kind, "ls"])?.to_string().contains(name))
+    };
+    lose_metadata(&mut cluster)?;
+    restore(&mut cluster, &file)?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    ensure!(!lists(&cluster, "token", "leaked")? && lists(&cluster, "webhook", "chat")?);
+    ensure!(lists(&cluster, "trash", "trashed")? && !lists(&cluster, "volume", "found-")?);
+    cluster.spline(&["trash", "restore", "--id", &trashed, "--as", "back"])?;
+    has_marks(&cluster.export("back", false)?, &[3])?;
+    has_marks(&cluster.export("newer", false)?, &[1, 70])?;
+
+    lose_metadata(&mut cluster)?;
+    restore_with(&mut cluster, "--go-back", &file)?;
+    wait_for_warning(&cluster, "recovering", false)?;
+    ensure!(lists(&cluster, "token", "leaked")? && !lists(&cluster, "webhook", "chat")?);
+    Ok(())
 }
 
 #[test]
@@ -205,15 +258,7 @@ fn chunkservers_bring_everything_back_also_what_a_cut_off_gateway_writes() -> an
     let open = serve(&cluster, "open", "2G")?;
     mark(&open, &[64])?;
     closed(&cluster, "shelved", &[2, 63, 100])?;
-    retry("three catalogues", || {
-        for at in 0..3 {
-            ensure!(
-                String::from_utf8_lossy(&fs::read(cluster.data_dir(at).join("catalogue"))?)
-                    .contains("shelved")
-            );
-        }
-        Ok(())
-    })?;
+    wait_for_catalogues(&cluster, "shelved")?;
     cluster.wire().cut();
     lose_metadata(&mut cluster)?;
     restore(&mut cluster, "--from-chunkservers")?;
@@ -260,7 +305,7 @@ fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Re
     cluster.spline(&["cluster", "scrub"])?;
     lose_metadata(&mut cluster)?;
     cluster.chunkservers[..2].iter_mut().try_for_each(Process::kill9)?;
-    restore(&mut cluster, &file)?;
+    restore_with(&mut cluster, "--go-back", &file)?;
     retry("the loss to be named", || {
         let asked = cluster.command(&["mds", "accept-loss"])?.output()?;
         let loss: serde_json::Value = serde_json::from_slice(&asked.stdout)?;
@@ -275,6 +320,7 @@ fn silent_copysets_hold_a_recovery_up_until_the_loss_is_accepted() -> anyhow::Re
     cluster.create_volume("new", "1G")?;
     // The disks were not lost after all, and the last replica has told where the chunks are.
     cluster.chunkservers[..2].iter_mut().try_for_each(Process::start)?;
+    cluster.spline(&["volume", "set", &found, "encrypted=false"])?;
     has_marks(&cluster.export(&found, false)?, &[0, 1, 65])
 }
 
@@ -290,7 +336,8 @@ fn the_metadata_and_two_disks_are_lost_and_a_salvage_saves_the_data() -> anyhow:
 
     lose_metadata(&mut cluster)?;
     cluster.chunkservers[..2].iter_mut().try_for_each(Process::kill9)?;
-    restore(&mut cluster, &file)?;
+    ensure_error(restore(&mut cluster, &file), "too few chunkservers")?;
+    restore_with(&mut cluster, "--ignore-silent", &file)?;
     insist(&cluster, &["mds", "accept-loss", "--yes"])?;
     wait_for_warning(&cluster, "recovering", false)?;
 

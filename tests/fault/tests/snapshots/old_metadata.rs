@@ -13,10 +13,12 @@ use std::fs;
 
 const SIZE: usize = 1 << 20;
 
+/// Goes back to a copy, or takes the catalogues if `source` is that flag.
 pub(crate) fn restore(cluster: &mut Cluster, source: impl AsRef<OsStr>) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     fs::remove_dir_all(cluster.metadata_dir(0))?;
-    tool::run(cluster.mds.command().arg("restore").arg(source))?;
+    let go_back = (source.as_ref() != "--from-chunkservers").then_some("--go-back");
+    tool::run(cluster.mds.command().arg("restore").args(go_back).arg(source))?;
     cluster.mds.start()?;
     retry("the recovery", || cluster.create_volume("probe", "1M"))
 }
@@ -81,6 +83,9 @@ fn snapshots_and_clones_outlive_the_metadata() -> anyhow::Result<()> {
     cluster.spline(&["snapshot", "create", "open@after"])?;
     open.connect()?.write(0, &[6; 4096])?;
     reads(&cluster, "open@after", 4, 3)?;
+    for id in [&closed, &beside] {
+        cluster.spline(&["volume", "set", &format!("found-{id}"), "encrypted=false"])?;
+    }
     let lost = cluster.export(&format!("found-{closed}"), true)?;
     ensure!(lost.connect()?.read(0, 4096)? == [5; 4096]);
     for offset in [4096, 16 << 20] {

@@ -51,6 +51,7 @@ fn each_pool_keeps_its_data_on_its_own_disks() -> anyhow::Result<()> {
     assert_eq!(column(&pools, "name"), json!(["default", "found-1"]));
     assert_eq!(column(&pools, "replicas"), json!([3, 2]));
     assert_eq!(sh.json(&format!("volume info found-{id}"))?["pool"], "found-1");
+    sh.json(&format!("volume set found-{id} encrypted=false"))?;
     ensure!(content(&sh.0, &format!("found-{id}"))?[..MIB] == [2; MIB], "the volume differs");
 
     removal(&sh)

@@ -232,7 +232,7 @@ impl Servers {
         }
         let founder = cluster.founder();
         kernel::with(|kernel| kernel.disk(founder.host).install(METADATA_BACKUP, &backup));
-        founder.restores_from.set(Some(Source::Path(Path::new(METADATA_BACKUP))));
+        founder.restores_from.set(Some(Source::GoBack(Path::new(METADATA_BACKUP))));
 
         let has_recovered = async || {
             let warnings = mds.status().await?.warnings;

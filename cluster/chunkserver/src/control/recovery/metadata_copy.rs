@@ -8,11 +8,15 @@ use crate::control::address_book::Revision;
 use bytes::{Buf, BufMut};
 use spline_atomic_file::{Mode, Options, replace_durably};
 use spline_types::{Level, Versions};
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 /// Versions of the file. Builds from before it leave it alone.
 const VERSIONS: Versions = Versions::new(&[(1, Level::FIRST)]);
 const FILE: &str = "catalogue";
+/// The beginning of a catalogue from before level 8, whose secrets are not sealed.
+const PLAIN: &[u8] = b"SPLINEMD";
 const HEAD_BYTES: usize = 20;
 
 /// A copy of the metadata without its segments. The default is none.
@@ -37,13 +41,17 @@ impl Catalogue {
 
     /// Replaces the file durably. The last catalogue before a restore may know more than the copy
     /// that was restored, so it stays as `catalogue.HISTORY`, without the head: that is a backup.
+    /// Once catalogues are sealed, no plain one stays.
     pub(super) fn save(&self, dir: &Path) -> std::io::Result<()> {
-        // The metadata has the secrets of NVMe hosts.
+        // A plain catalogue has secrets, and any has the names of all volumes.
         let private = Options { mode: Mode::PRIVATE, ..Options::default() };
         let before = Self::load(dir);
         if before.revision.history < self.revision.history && !before.data.is_empty() {
             let aside = dir.join(format!("{FILE}.{}", before.revision.history));
             replace_durably(&aside, &before.data, private)?;
+        }
+        if !self.data.starts_with(PLAIN) {
+            remove_plain_copies(dir)?;
         }
         let mut bytes = Vec::new();
         bytes.put_u32_le(VERSIONS.at(Level::FIRST));
@@ -53,6 +61,23 @@ impl Catalogue {
         bytes.put_slice(&self.data);
         replace_durably(&dir.join(FILE), &bytes, private)
     }
+}
+
+/// Removes the plain catalogues that were set aside. A file that cannot be read stays.
+fn remove_plain_copies(dir: &Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        let is_aside = path.file_stem().is_some_and(|stem| stem == FILE)
+            && path.extension().is_some_and(|it| it.to_string_lossy().parse::<u64>().is_ok());
+        let mut start = [0; PLAIN.len()];
+        if is_aside
+            && File::open(&path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+            && start == PLAIN
+        {
+            std::fs::remove_file(&path)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -69,6 +94,18 @@ mod tests {
         }
         assert_eq!(std::fs::read(dir.path().join("catalogue.0")).expect("kept"), b"b");
         assert_eq!(std::fs::read_dir(dir.path()).expect("listed").count(), 2);
+    }
+
+    #[test]
+    fn a_sealed_one_leaves_no_plain_one() {
+        let dir = tempfile::tempdir().expect("directory");
+        let files_after = |history, data: &str| {
+            let revision = Revision { history, revision: 1 };
+            Catalogue { revision, data: data.into() }.save(dir.path()).expect("saved");
+            std::fs::read_dir(dir.path()).expect("listed").count()
+        };
+        assert_eq!([files_after(1, "SPLINEMD a"), files_after(2, "SPLINEMD b")], [1, 2]);
+        assert_eq!([files_after(3, "SPLINESC c"), files_after(4, "SPLINESC d")], [1, 2]);
     }
 
     #[test]

@@ -17,12 +17,9 @@ pub(super) const SCRATCH: &str = "restore.trust";
 /// The keys in the `named` file, and those that lie with the source or in `data_dir`. Guests need
 /// no key, so only the first must be readable.
 pub(super) fn read(source: Source, named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Keys> {
-    let beside = match source {
-        Source::UpToDate(dir) => Some(dir.join(keyring::FILE)),
-        Source::Path(path) if path.is_dir() => Some(path.join(keyring::FILE)),
-        Source::Path(path) => Some(path.with_added_extension("key")),
-        Source::Chunkservers(_) => None,
-    };
+    let beside = source.path().map(|path| {
+        if path.is_dir() { path.join(keyring::FILE) } else { path.with_added_extension("key") }
+    });
     let mut keys = Keys::new();
     for path in beside.into_iter().chain([data_dir.join(keyring::FILE)]) {
         keys.extend(

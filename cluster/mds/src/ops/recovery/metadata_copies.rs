@@ -4,12 +4,15 @@
 //! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
 
 use crate::ops::context::Context;
+use crate::ops::hosts::keyring::Keyring;
 use crate::ops::soft_state::recovery_progress::Catalogue;
+use crate::storage::catalogue;
 use crate::storage::meta_log::Revision;
+use crate::storage::tables::Store;
 use spline_metadata::MetaState;
 use spline_metadata::refusal::Refusal;
-use spline_metadata::row_key::Key;
-use spline_types::ChunkserverId;
+use spline_types::{ChunkserverId, Level};
+use std::io;
 use std::time::{Duration, Instant};
 
 /// As many as data has replicas by default.
@@ -33,7 +36,7 @@ pub(crate) async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
              data_dir mounted",
         ));
     }
-    dump(context, |_| true).await
+    dump(context, |store| store.dump(|_| true)).await
 }
 
 /// The catalogue that chunkserver `id` should keep in place of `kept`, if any.
@@ -42,21 +45,32 @@ pub(crate) async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
 /// As [`backup`].
 pub(crate) async fn newer(
     context: &Context,
+    keyring: &Keyring,
     id: ChunkserverId,
     kept: Revision,
 ) -> Result<Option<Catalogue>, Refusal> {
     let (revision, now) = (context.meta_log.revision(), Instant::now());
+    // After the revision, so that no plain catalogue has a revision of a level that seals.
+    let level = context.meta_log.peek(MetaState::format_level);
+    // A former holder may keep secrets in plain text, or a history that was abandoned. Each leader
+    // replaces its catalogue once.
+    let is_obsolete = level >= Level::SEALED_CATALOGUES
+        && kept != Revision::default()
+        && kept < *context.recovery.sealed_since.get_or_init(|| context.meta_log.revision());
     // During a recovery, the one that it has may know more than this server.
-    let is_holder = |state: &MetaState| {
+    let is_due = |state: &MetaState| {
         let topology = context.topology();
-        !state.is_recovering() && holders(state, |id| topology.can_store(id, now)).contains(&id)
+        !state.is_recovering()
+            && (is_obsolete || holders(state, |id| topology.can_store(id, now)).contains(&id))
     };
-    if kept >= revision || !context.meta_log.peek(is_holder) {
+    if kept >= revision || !context.meta_log.peek(is_due) {
         return Ok(None);
     }
+
     let mut cache = context.recovery.catalogue.0.lock().await;
     if cache.as_ref().is_none_or(|(last, next)| last.revision < revision && *next <= now) {
-        let data = dump(context, |key| !matches!(key, Key::Segment(..) | Key::Audit(_))).await?;
+        let authorities = Vec::from_iter(keyring.keys().values().cloned());
+        let data = dump(context, move |store| catalogue::write(store, level, &authorities)).await?;
         let pause =
             Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
         *cache = Some((Catalogue { revision, data }, now + pause));
@@ -66,7 +80,7 @@ pub(crate) async fn newer(
 
 /// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and
 /// in distinct zones as far as there are some.
-pub(super) fn holders(
+pub(crate) fn holders(
     state: &MetaState,
     is_up: impl Fn(ChunkserverId) -> bool,
 ) -> Vec<ChunkserverId> {
@@ -85,11 +99,11 @@ pub(super) fn holders(
     holders.into_iter().map(|(id, _)| id).collect()
 }
 
-async fn dump(context: &Context, keep: fn(&Key) -> bool) -> Result<Vec<u8>, Refusal> {
+async fn dump(context: &Context, write: impl FnOnce(&Store) -> io::Result<Vec<u8>> + Send + 'static) -> Result<Vec<u8>, Refusal> {
     context.ensure_newest()?;
     context.meta_log.read(|_| ()).await?;
     let store = context.meta_log.store();
-    let dumped = tokio::task::spawn_blocking(move || store.dump(keep))
+    let dumped = tokio::task::spawn_blocking(move || write(&store))
         .await
         .unwrap_or_else(|error| Err(error.into()));
     dumped.map_err(|error| {

@@ -479,6 +479,52 @@ fn the_trash_of_a_backup_comes_back_because_it_may_be_in_use() {
     assert_eq!(found.attributes.labels["deleted-as"], "b");
 }
 
+fn at_level_8() -> (Key, String) {
+    (Key::Counters, r#"{"cluster":"c","last_volume":5,"last_chunkserver":3,"level":8}"#.to_owned())
+}
+
+#[test]
+fn from_level_8_only_a_volume_that_was_opened_again_leaves_the_trash() {
+    let trashed = |id| {
+        let row = format!(
+            r#"{{"id":{id},"name":"b","size":1048576,"block_size":512,"on_unavailable":"wait","created_ms":1,"epoch":5,
+            "trashed":{{"deleted_ms":0,"expires_ms":9,"keeps_snapshots":false,"was_flattening":false}}}}"#
+        );
+        (Key::Volume(VolumeId::new(id)), row)
+    };
+    let mut rig = Rig::with(&[at_level_8(), trashed(3), trashed(4), trashed(5)]);
+    rig.log(recovery_report(5, 7, "c", &[1]));
+    rig.hear(leader(1, &[(3, 5, 0, 1), (4, 6, 0, 1)]));
+    rig.conclude();
+
+    assert_eq!(rig.names(), ["a", "c", "found-4"]);
+    let (volume, trashed) = rig.state.in_trash(VolumeId::new(3)).expect("stays");
+    assert_eq!((rig.state.segment_count(volume.id), trashed.expires_ms), (1, 10));
+}
+
+#[test]
+fn from_level_8_a_found_volume_is_not_plain_although_the_copy_has_no_key() {
+    let mut rig = Rig::with(&[at_level_8()]);
+    rig.hear(leader(1, &[(6, 7, 0, 1)]));
+    rig.conclude();
+    rig.volume(6).key().expect_err("is unknown");
+}
+
+#[test]
+fn a_catalogue_gets_only_the_segments_of_volumes_that_it_has() {
+    let older = Rig::new().state;
+    let catalogue = |is_kept: fn(&Key) -> bool| {
+        let keys = older.keys().filter(|key| !matches!(key, Key::Segment(..)) && is_kept(key));
+        MetaState::from_rows(keys.map(|key| (key, older.row(key).expect("exists")))).expect("sound")
+    };
+    let segments = |state: MetaState| {
+        state.completed_by(&older).expect("sound").segment_count(VolumeId::new(2))
+    };
+    assert_eq!(segments(catalogue(|_| true)), 1);
+    assert_eq!(segments(catalogue(|key| !matches!(key, Key::Volume(_)))), 0);
+    assert_eq!(segments(catalogue(|key| !matches!(key, Key::Copyset(_)))), 0);
+}
+
 #[test]
 fn a_volume_whose_gateway_names_a_lost_copyset_is_counted_again() {
     const LOST: u32 = 9;

@@ -9,7 +9,7 @@ use spline_metadata::MetaState;
 use spline_types::VolumeId;
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::MutexGuard;
+use std::sync::{MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -48,12 +48,14 @@ pub(crate) struct Recovery {
     pub(in crate::ops) concluding: tokio::sync::Mutex<()>,
     pub(in crate::ops) concluded: Notify,
     pub(in crate::ops) catalogue: Cache,
+    /// Every catalogue of this revision or a later one is sealed.
+    pub(in crate::ops) sealed_since: OnceLock<Revision>,
 }
 
 impl Default for Recovery {
     fn default() -> Self {
-        let (round, concluding, concluded, catalogue) = Default::default();
-        Self { since: Instant::now(), round, concluding, concluded, catalogue }
+        let (round, concluding, concluded, catalogue, sealed_since) = Default::default();
+        Self { since: Instant::now(), round, concluding, concluded, catalogue, sealed_since }
     }
 }
 

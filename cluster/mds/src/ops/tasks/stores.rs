@@ -228,6 +228,13 @@ fn check_store_name(name: &str) -> Result<(), Refusal> {
 /// Checks what concerns the row. The worker judges the rest.
 fn check_store(Location { name, url, endpoint, region, .. }: &Location) -> Result<(), Refusal> {
     check_store_name(name)?;
+    // The row is listed to every viewer, and lies on data disks in the catalogue.
+    let server = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest);
+    if server.split('/').next().is_some_and(|server| server.contains('@')) {
+        return Err(Refusal::invalid(format!(
+            "an endpoint must not contain credentials; give them to the workers: name={name}"
+        )));
+    }
     if [url, endpoint, region].into_iter().all(|text| *text == super::clipped(text)) {
         Ok(())
     } else {

@@ -169,12 +169,12 @@ fn after_a_restore_new_keys_work_and_revoked_ones_do_not() -> Result<()> {
         // A replacement waits for every host, and this one runs no server.
         testbed.spline(1, "host rm h4")?;
         testbed.spline(1, "authority replace --wait 60s")?;
-        testbed.restore(&["mds"], &["copy"])?;
+        testbed.restore(&["mds"], &["copy", "--go-back"])?;
         testbed.done(1, "volume create older-than-the-authority 1G")?;
 
         // Without the key and without a certificate they must.
         std::fs::remove_file(testbed.path(1, "").with_file_name("copy.key"))?;
-        testbed.restore(&["mds", "trust"], &["copy"])?;
+        testbed.restore(&["mds", "trust"], &["copy", "--ignore-silent"])?;
         testbed.says(1, "cluster status", "no_certificate")?;
         testbed.spline(1, "authority replace")?;
         testbed.admit(1, 2, "")?;

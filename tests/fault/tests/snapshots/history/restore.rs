@@ -141,7 +141,7 @@ impl Fixture {
             fs::remove_dir_all(self.cluster.metadata_dir(at))?;
             fs::create_dir(self.cluster.metadata_dir(at))?;
         }
-        tool::run(self.cluster.mds.command().arg("restore").arg(source))?;
+        tool::run(self.cluster.mds.command().args(["restore", "--go-back"]).arg(source))?;
         self.cluster.mds.start()?;
 
         for disk in &self.disks {
@@ -161,6 +161,7 @@ impl Fixture {
     /// Checks closed volumes and all snapshots, and gives these their names back. The source knows
     /// all up to the time `known`.
     fn check_restored(&mut self, before: &StateBefore, known: u64) -> anyhow::Result<()> {
+        self.declare_found_plain()?;
         for ClosedVolume { id, content, .. } in &before.closed {
             let name = self.volume_with(id)?;
             ensure!(
@@ -195,6 +196,18 @@ impl Fixture {
             }
             let name = format!("{}@{}", text(&row["volume"]), text(&old["name"]));
             self.check_remains(&name, &kept, before.may_lose_layer(&kept, known))?;
+        }
+        Ok(())
+    }
+
+    /// Also the deleted volumes of which only snapshots were found.
+    fn declare_found_plain(&self) -> anyhow::Result<()> {
+        let volumes = self.spline(&["volume", "ls"])?;
+        let snapshots = self.spline(&["snapshot", "ls"])?;
+        let names = list(&volumes).iter().map(|row| text(&row["name"]));
+        let owners = list(&snapshots).iter().map(|row| text(&row["volume"]));
+        for name in names.chain(owners).filter(|name| name.starts_with("found-")) {
+            self.spline(&["volume", "set", name, "encrypted=false"])?;
         }
         Ok(())
     }

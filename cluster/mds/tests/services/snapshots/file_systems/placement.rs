@@ -141,9 +141,9 @@ async fn the_status_shows_mounts_that_wait_or_are_silent() {
 async fn restored_metadata_learns_of_a_newer_file_system_from_its_server() {
     let Lab { mds, dir, .. } = Lab::with_file_system().await;
     mds.shutdown().await;
-    let source = spline_mds::Source::Path(dir.path());
+    let source = spline_mds::Source::GoBack(dir.path());
     let config = Config { data_dir: dir.path().into(), ..config() };
-    spline_mds::restore_with_key(source, None, &config).await.unwrap();
+    spline_mds::restore(source.into(), &config).await.unwrap();
     let lab = Lab::start(dir, SHORT).await;
 
     let open = pb::FileSystemReport { volume_id: 9, assignment: 5, epoch: 8, ..Default::default() };
