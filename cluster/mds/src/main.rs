@@ -123,7 +123,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     let check = |config: &Config| config.check().map_err(anyhow::Error::msg);
     let Some(config) = flags.common.start("mds", overrides, check)? else { return Ok(()) };
     spline_trust::install(spline_mds::trust_for(&config)?);
-    if let Some(Action::Restore { copy, key, up_to_date, go_back, ignore_silent, .. }) = &flags.action {
+    if let Some(Action::Restore { copy, key, up_to_date, go_back, ignore_silent, .. }) =
+        &flags.action
+    {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = match copy.as_deref() {
             Some(dir) if *up_to_date => Source::UpToDate(dir),

@@ -56,12 +56,18 @@ pub fn judge_volumes(
 ) -> BTreeMap<VolumeId, Option<Loss>> {
     let unheard = UnheardPools::of(state, plan);
     let loss_of = |volume: &Volume| {
-        let mut own = if unheard.may_hide_chunks_of(state, volume) {
+        let whole = || {
             let ranges = vec![LostRange { offset: 0, length: volume.size }];
-            Some(Some(Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }))
+            Loss { verdict: Verdict::Unknown, ranges, ..Loss::default() }
+        };
+        let mut own = if unheard.may_hide_chunks_of(state, volume) {
+            Some(Some(whole()))
         } else {
             own_loss(state, volume, plan, answers.get(&volume.id), closed)
         };
+        if unheard.may_hide_session_of(state, volume) {
+            add_to(own.get_or_insert_default(), &whole());
+        }
         let copysets =
             if unreadable.is_empty() { BTreeSet::new() } else { state.copysets_with(volume.id) };
         for id in copysets {
@@ -131,6 +137,14 @@ impl UnheardPools {
     fn may_hide_chunks_of(&self, state: &MetaState, volume: &Volume) -> bool {
         let pools = if state.predates_restore(volume) { &self.all } else { &self.without_quorum };
         pools.contains(&volume.attributes.pool) && may_lack_segments(state, volume)
+    }
+
+    /// A gateway vouches only for its own session. While it was cut off, the lost metadata servers
+    /// may have given the volume to another one, which only the lost replicas have seen.
+    fn may_hide_session_of(&self, state: &MetaState, volume: &Volume) -> bool {
+        self.without_quorum.contains(&volume.attributes.pool)
+            && volume.writer == Some(Writer::Heard)
+            && state.restored().is_some_and(|restored| !restored.is_up_to_date)
     }
 }
 

@@ -34,9 +34,12 @@ pub(crate) struct RecoverFlags {
     /// Do it. The data on those hosts is never used again, even if they return
     #[arg(long, short)]
     yes: bool,
-    /// The lost hosts may have gone on without this one, as after a cut of the network. Closed
-    /// volumes are then not called intact
+    /// You know that the lost hosts did not go on without this one, not even for a second: they
+    /// lost power, and not first the network. Only then can volumes be called intact
     #[arg(long)]
+    stopped_at_once: bool,
+    /// The lost hosts may have gone on without this one. This is the default
+    #[arg(long, conflicts_with = "stopped_at_once")]
     ran_on: bool,
 }
 
@@ -55,7 +58,7 @@ pub(super) async fn run(flags: &RecoverFlags, caller: &Caller) -> anyhow::Result
     };
     let mut notes = Vec::new();
     if group.leader.is_none() {
-        notes = metadata::restore(&group, &hosts, flags.ran_on, &mut steps).await?;
+        notes = metadata::restore(&group, &hosts, flags.stopped_at_once, &mut steps).await?;
     }
 
     let salvaged = if group.leader.is_none() && !flags.yes {
@@ -222,7 +225,7 @@ fn how_to_confirm(flags: &RecoverFlags) -> String {
          of what is intact.\nTo go on without the hosts for good: sudo spline cluster recover {}{} \
          --yes",
         flags.hosts.join(" "),
-        if flags.ran_on { " --ran-on" } else { "" }
+        if flags.stopped_at_once { " --stopped-at-once" } else { "" }
     )
 }
 

@@ -315,6 +315,23 @@ fn an_open_after_a_restore_does_not_hide_unreported_chunks() {
 }
 
 #[test]
+fn a_gateway_does_not_vouch_for_sessions_that_lost_metadata_servers_may_have_begun() {
+    let verdict = |is_up_to_date: bool| {
+        let mut lab = Lab::new();
+        lab.restore_without_copyset();
+        let restored = format!(r#""is_up_to_date":{is_up_to_date},"recovering""#);
+        let row = |key| {
+            let row = String::from_utf8(lab.state.row(key).expect("exists")).expect("text");
+            row.replace(r#""unheard""#, r#""heard""#).replace(r#""recovering""#, &restored).into()
+        };
+        let state = MetaState::from_rows(lab.state.keys().map(|key| (key, row(key))));
+        lab.state = state.expect("sound");
+        lab.verdict(Some(with_older()))
+    };
+    assert_eq!([verdict(false), verdict(true)], [Some(Verdict::Unknown), None]);
+}
+
+#[test]
 fn a_copyset_that_had_a_quorum_after_the_restore_is_judged_as_usual() {
     let mut lab = Lab::new();
     lab.restore_without_copyset();

@@ -102,7 +102,9 @@ fn servers_that_return_after_a_restore_end() -> anyhow::Result<()> {
         (1..3).try_for_each(|at| cluster.metadata_server(at).stop())?;
         cluster.mds.kill9()?;
         cluster.mds.add_arguments(&["--listen", &ports::free(1)?[0].to_string()]);
-        tool::run(cluster.mds.command().args(["restore", "--go-back"]).arg(cluster.metadata_dir(0)))?;
+        tool::run(
+            cluster.mds.command().args(["restore", "--go-back"]).arg(cluster.metadata_dir(0)),
+        )?;
         cluster.mds.start()?;
         (1..3).try_for_each(|at| cluster.metadata_server(at).cont())?;
         (1..3).try_for_each(|at| {

@@ -30,26 +30,34 @@ pub(super) fn silent_hosts(group: &MdsGroup) -> BTreeSet<String> {
 pub(super) async fn restore(
     group: &MdsGroup,
     lost: &BTreeSet<String>,
-    has_run_on: bool,
+    has_stopped_at_once: bool,
     steps: &mut Steps,
 ) -> anyhow::Result<Vec<String>> {
     let others = survivors_elsewhere(group, lost)?;
     for member in group.members.iter().filter(|it| lost.contains(&it.host.to_ascii_lowercase())) {
         ensure_host_is_away(member).await?;
     }
-    let is_up_to_date = group.is_up_to_date && !has_run_on;
+    // No survivor can tell a loss of the other hosts from a loss of the network to them.
+    let is_up_to_date = group.is_up_to_date && has_stopped_at_once;
     let heard_ms = group.members.iter().filter(|it| !is_own(it)).filter_map(|it| it.heard_ms).min();
     let mut notes = Vec::new();
-    match heard_ms.filter(|_| is_up_to_date) {
-        None => notes.push(
-            "The metadata may lack the last changes, so closed volumes get the verdict unknown."
+    if !is_up_to_date {
+        notes.push(
+            "This host may lack the last changes of the lost ones, so volumes that had no quorum \
+             without them are not called intact."
                 .into(),
-        ),
-        Some(ms) if steps.is_dry_run() => notes.push(format!(
-            "The lost hosts were last heard {}. If they may have gone on after that, add --ran-on.",
+        );
+    }
+    if let Some(ms) = heard_ms
+        && group.is_up_to_date
+        && !has_stopped_at_once
+        && steps.is_dry_run()
+    {
+        notes.push(format!(
+            "The lost hosts were last heard {}. Only if you know that they stopped at that moment, \
+             and did not go on behind a broken network, add --stopped-at-once.",
             ago(ms)
-        )),
-        Some(_) => {}
+        ));
     }
     if !others.is_empty() {
         let others = list(&others);
@@ -62,7 +70,7 @@ pub(super) async fn restore(
         (services::config_of("mds"), services::MdsConfig::load()?.found.data_dir);
     let program = std::env::current_exe()?.with_file_name("spline-mds");
     let [program, config, data_dir] = [&program, &config, &data_dir].map(|it| it.to_string_lossy());
-    let mut line = vec![&*program, "--config", &config, "restore", &data_dir];
+    let mut line = vec![&*program, "--config", &config, "restore", &data_dir, "--ignore-silent"];
     line.extend(is_up_to_date.then_some("--up-to-date"));
     program::run(&[&program, "--version"], LOOK_LIMIT).await?;
 
@@ -73,7 +81,8 @@ pub(super) async fn restore(
         let restored = program::run(&line, RESTORE_LIMIT).await;
         restored.and(program::run(&["systemctl", "start", MDS], RESTORE_LIMIT).await)
     };
-    let what = "restart this host's metadata server as the only one, with its own copy".to_owned();
+    let what =
+        "restart this host's metadata server as the only one, with the newest copy".to_owned();
     steps.take(what, work).await?;
     Ok(notes)
 }

@@ -310,8 +310,11 @@ mod tests {
         let sealed = catalogue("c", at(1, 5), &authorities);
         for bad in [catalogue("c", at(1, 9), &[]), sealed[..40].to_vec()] {
             let authorities = authorities.clone();
-            let gathering =
-                Gathering::new(Search { authorities, requires_seal: true, ..from_source(at(1, 2)) });
+            let gathering = Gathering::new(Search {
+                authorities,
+                requires_seal: true,
+                ..from_source(at(1, 2))
+            });
             gathering.offer("c", BOOK[0], &BOOK, at(1, 9), &bad);
             gathering.offer("c", BOOK[1], &BOOK, at(1, 5), &sealed);
             assert!(!gathering.is_complete());

@@ -99,7 +99,10 @@ pub(crate) fn holders(
     holders.into_iter().map(|(id, _)| id).collect()
 }
 
-async fn dump(context: &Context, write: impl FnOnce(&Store) -> io::Result<Vec<u8>> + Send + 'static) -> Result<Vec<u8>, Refusal> {
+async fn dump(
+    context: &Context,
+    write: impl FnOnce(&Store) -> io::Result<Vec<u8>> + Send + 'static,
+) -> Result<Vec<u8>, Refusal> {
     context.ensure_newest()?;
     context.meta_log.read(|_| ()).await?;
     let store = context.meta_log.store();

@@ -124,8 +124,10 @@ fn recover(host: &Host) -> anyhow::Result<()> {
     host.refuses("spline cluster recover host1 host2 --yes", "this host is among")?;
     host.unchanged(|| wait_for_advice(host, COMMAND, &format!("{COMMAND} --yes")))?;
 
+    wait_for_advice(host, COMMAND, "add --stopped-at-once")?;
+
     let begun = Instant::now();
-    let said = run(host, &format!("{COMMAND} --yes"))?;
+    let said = run(host, &format!("{COMMAND} --stopped-at-once --yes"))?;
     println!("the recovery took {:.1?}", begun.elapsed());
     ensure!(said.contains("intact") && !said.contains("unknown") && !said.contains("not intact"));
     run(host, &format!("{COMMAND} --yes"))?;
