@@ -6,6 +6,9 @@
 //! destination of a migration takes over only once (`one_writer`). The record ends when nebd is
 //! stopped without clients.
 //!
+//! An NBD client may run on another host, behind a relay or a tunnel that nebd cannot see, and so
+//! outlive a reboot too. Such an export therefore keeps a durable copy of its record.
+//!
 //! Made by [`crate::frontend::resources`], asked by each [`crate::backend::link`] before a hello
 //! and told of each welcome. [`spline_export::record`] has the format. Must not know: requests.
 
@@ -15,13 +18,13 @@ use crate::sys::file::open_plain;
 use crate::sys::random::random_instance;
 use anyhow::Context;
 use spline_export::record::{self, Details, KnownSession, LastWelcome, Record};
-use spline_export::status::Turn;
+use spline_export::status::{self, Kind, Turn};
 use spline_link::{Accepted, FEATURE_FIRST_LINK, FEATURE_WAITS, Hello, Identity, Mode, Welcome};
 use spline_types::Epoch;
 use spline_types::lock::Mutex;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -31,11 +34,19 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 pub struct SessionRecord {
     path: PathBuf,
     file: File,
+    copy: Option<DurableCopy>,
     /// The export was started as the destination of a migration.
     migrates: bool,
     /// The last welcome of the nebd that this one replaces.
     inherited: Option<Accepted>,
     state: Mutex<RecordState>,
+}
+
+/// Each write to it is synced. It stays when the export ends, and counts only if it has clients.
+#[derive(Debug)]
+struct DurableCopy {
+    path: PathBuf,
+    file: File,
 }
 
 #[derive(Debug)]
@@ -56,10 +67,27 @@ impl SessionRecord {
     /// # Errors
     /// If the record cannot be written or understood.
     pub fn open(status_file: &Path, export: &ExportSettings) -> anyhow::Result<Self> {
+        let volume = export.volume.as_str();
+        let is_nbd = status_file == status::path(&export.runtime_dir, Kind::Nbd, volume);
+        // The identity of a file has a device number, which a reboot may change.
+        let is_copied = is_nbd && !volume.starts_with("file:");
+        let copy_path = if is_copied { record::durable_path(status_file) } else { None };
+        Self::open_with_copy(status_file, export, copy_path)
+    }
+
+    fn open_with_copy(
+        status_file: &Path,
+        export: &ExportSettings,
+        copy_path: Option<PathBuf>,
+    ) -> anyhow::Result<Self> {
         let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned();
         let is_new_device = export.device().is_some() && export.known.is_none();
-        let found = if is_new_device { None } else { read(status_file)? };
-        let found = found.filter(|found| is_continued(found, export, &boot));
+        let found = if is_new_device { None } else { read(&record::paths(status_file))? };
+        let found = match found.filter(|found| is_of_boot(found, &boot)) {
+            None => read(copy_path.as_slice())?.filter(Record::has_clients),
+            found => found,
+        };
+        let found = found.filter(|found| is_continued(found, export));
         let mut state = RecordState::continuing(found, boot);
         // Without the flag it may not take over, and the session that it knows is not its own.
         state.details.is_lost |= state.last.is_some_and(|last| last.waits) && !export.migrate;
@@ -74,7 +102,8 @@ impl SessionRecord {
         let file = create(&path, &other, &state).with_context(|| {
             format!("record the export's session, check runtime_dir: path={}", path.display())
         })?;
-        Ok(Self { path, file, migrates: export.migrate, inherited, state: Mutex::new(state) })
+        let copy = copy_path.and_then(|path| DurableCopy::create(path, &state));
+        Ok(Self { path, file, copy, migrates: export.migrate, inherited, state: Mutex::new(state) })
     }
 
     /// Where the file lies.
@@ -152,7 +181,7 @@ impl SessionRecord {
         let session = KnownSession { epoch, identity: accepted.identity.parts() };
         state.last = Some(LastWelcome { version: record::VERSION, waits, session });
         state.details.welcome = Welcome::Accepted(accepted.clone()).encode();
-        state.write(&self.file).map_err(|error| {
+        self.write(&state).map_err(|error| {
             io::Error::other(format!(
                 "the session cannot be recorded, check runtime_dir: path={} error={error}",
                 self.path.display()
@@ -191,24 +220,38 @@ impl SessionRecord {
 
     /// Records that a client has come, or that the last one has left by itself.
     pub fn set_has_clients(&self, has_clients: bool) {
-        self.change(|state| state.details.has_clients = has_clients);
+        let is_known = self.state.lock().details.has_clients == has_clients;
+        if !is_known {
+            self.change(|state| state.details.has_clients = has_clients);
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut RecordState)) {
         let mut state = self.state.lock();
         change(&mut state);
-        if let Err(error) = state.write(&self.file) {
+        if let Err(error) = self.write(&state) {
             tracing::warn!(path = %self.path.display(), %error, "session record was not updated");
         }
     }
 
+    fn write(&self, state: &RecordState) -> io::Result<()> {
+        if let Some(copy) = &self.copy
+            && let Err(error) = state.write(&copy.file)
+        {
+            warn_of_copy(&copy.path, &error);
+        }
+        state.write(&self.file)
+    }
+
     /// What to do if the first hello of this process is refused, and nebd ends for that.
     pub fn remedy(&self, refusal: &str) -> Option<String> {
+        let copy = self.copy.as_ref().map(|copy| format!(" and {}", copy.path.display()));
         match self.state.lock().last {
             Some(_) => Some(format!(
                 "this export continues one that did not end cleanly, and the volume has moved on \
-                 since; if its guest has ended, remove {} to begin anew",
-                self.path.display()
+                 since; if its guest has ended, remove {}{} to begin anew",
+                self.path.display(),
+                copy.unwrap_or_default()
             )),
             // A gateway that knows of waiting never gives this advice to a destination.
             None if self.migrates && refusal.contains("--force") => Some(
@@ -240,12 +283,12 @@ impl RecordState {
     fn continuing(found: Option<Record>, boot: String) -> Self {
         let last = found.as_ref().map(|found| found.last);
         let has_clients = found.as_ref().is_some_and(Record::has_clients);
-        let details = found.and_then(|found| found.details).unwrap_or_else(|| Details {
+        let mut details = found.and_then(|found| found.details).unwrap_or_else(|| Details {
             export: random_instance().export(),
-            boot,
             has_clients,
             ..Details::default()
         });
+        details.boot = boot;
         Self { last, details, is_welcomed: false, has_ended: false }
     }
 
@@ -256,10 +299,30 @@ impl RecordState {
     }
 }
 
-/// The record that an earlier nebd has left.
-fn read(status_file: &Path) -> anyhow::Result<Option<Record>> {
-    for path in record::paths(status_file) {
-        match open_plain(File::options().read(true), &path).and_then(Record::read) {
+impl DurableCopy {
+    /// `None` if that fails: a full or broken system disk must not keep guests from their volumes.
+    fn create(path: PathBuf, state: &RecordState) -> Option<Self> {
+        let created = replace(&path, state, libc::O_DSYNC).and_then(|file| {
+            File::open(path.parent().unwrap_or(&path))?.sync_all()?;
+            Ok(file)
+        });
+        let file = created.inspect_err(|error| warn_of_copy(&path, error)).ok()?;
+        Some(Self { path, file })
+    }
+}
+
+fn warn_of_copy(path: &Path, error: &io::Error) {
+    tracing::warn!(
+        path = %path.display(),
+        %error,
+        "cannot record the session for a reboot; let nebd write that directory"
+    );
+}
+
+/// The first record that an earlier nebd has left at these paths.
+fn read(paths: &[PathBuf]) -> anyhow::Result<Option<Record>> {
+    for path in paths {
+        match open_plain(File::options().read(true), path).and_then(Record::read) {
             Ok(None) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => {
@@ -276,26 +339,36 @@ fn read(status_file: &Path) -> anyhow::Result<Option<Record>> {
     Ok(None)
 }
 
-/// Whether a record belongs to clients that this export may get.
-fn is_continued(found: &Record, export: &ExportSettings, boot: &str) -> bool {
+/// Whether a record was written since the last reboot, for all that the boot ids tell.
+fn is_of_boot(found: &Record, boot: &str) -> bool {
     let recorded_boot = found.details.as_ref().map_or("", |details| &details.boot);
-    let has_rebooted = !boot.is_empty() && !recorded_boot.is_empty() && recorded_boot != boot;
+    boot.is_empty() || recorded_boot.is_empty() || recorded_boot == boot
+}
+
+/// Whether a record belongs to clients that this export may get.
+fn is_continued(found: &Record, export: &ExportSettings) -> bool {
     // The supervisor of a block device knows which volume that shows.
     let is_other_volume =
         export.known.is_some_and(|known| known.identity != found.last.session.identity);
     let is_abandoned_migration = found.last.waits && !export.migrate && !found.has_clients();
-    !has_rebooted && !is_other_volume && !is_abandoned_migration
+    !is_other_volume && !is_abandoned_migration
 }
 
 /// Replaces the files at both paths by a new one at `path`. The old ones may belong to another
 /// user, and one of them must exist whenever this process is killed.
 fn create(path: &Path, other: &Path, state: &RecordState) -> io::Result<File> {
+    let file = replace(path, state, 0)?;
+    remove_if_there(other)?;
+    Ok(file)
+}
+
+/// Puts a new file at `path`, which is opened with these additional `flags`.
+fn replace(path: &Path, state: &RecordState, flags: i32) -> io::Result<File> {
     let partial = path.with_added_extension("new");
     remove_if_there(&partial)?;
-    let file = File::create_new(&partial)?;
+    let file = File::options().write(true).create_new(true).custom_flags(flags).open(&partial)?;
     state.write(&file)?;
     std::fs::rename(&partial, path)?;
-    remove_if_there(other)?;
     Ok(file)
 }
 
@@ -315,11 +388,16 @@ pub(crate) mod tests {
 
     /// The record of an export whose status file lies in `dir`.
     pub(crate) fn open(dir: &Path, migrate: bool) -> SessionRecord {
+        open_with_copy(dir, migrate, None)
+    }
+
+    fn open_with_copy(dir: &Path, migrate: bool, copy: Option<PathBuf>) -> SessionRecord {
         let listen_unix = Some("/a.sock".into());
         let export =
             ExportConfig { volume: "a".into(), listen_unix, migrate, ..ExportConfig::default() };
         let exports = Config { exports: vec![export], ..Config::default() }.check();
-        SessionRecord::open(&dir.join("a.json"), &exports.expect("is valid")[0]).expect("opens")
+        let export = &exports.expect("is valid")[0];
+        SessionRecord::open_with_copy(&dir.join("a.json"), export, copy).expect("opens")
     }
 
     fn welcome(record: &SessionRecord, features: u64, epoch: u64) {
@@ -426,6 +504,39 @@ pub(crate) mod tests {
         record.change(|state| state.details.boot = "earlier".into());
         drop(record);
         assert_eq!(hello(&open(dir.path(), false)).mode, Mode::Open);
+    }
+
+    #[test]
+    fn the_durable_copy_continues_an_export_whose_clients_may_have_outlived_a_reboot() {
+        let disk = tempfile::tempdir().expect("temporary directory");
+        let boot = || {
+            let run = tempfile::tempdir().expect("temporary directory");
+            open_with_copy(run.path(), false, Some(disk.path().join("a.last")))
+        };
+        let record = boot();
+        let first = hello(&record);
+        welcome(&record, 0, 3);
+        record.set_has_clients(true);
+        record.renewed(Epoch::new(5));
+
+        for _ in 0..2 {
+            let next = hello(&boot());
+            assert_eq!((next.mode, next.instance), (resume(5), first.instance));
+        }
+        boot().set_lost();
+        assert!(boot().is_lost());
+
+        boot().set_has_clients(false);
+        let record = boot();
+        assert!(!record.is_lost() && hello(&record).mode == Mode::Open);
+    }
+
+    #[test]
+    fn an_export_starts_although_its_copy_cannot_be_written() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let record = open_with_copy(dir.path(), false, Some(dir.path().join("missing/a.last")));
+        welcome(&record, 0, 3);
+        assert_eq!(hello(&record).mode, resume(3));
     }
 
     #[test]

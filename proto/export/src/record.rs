@@ -1,7 +1,8 @@
 //! The record of an export's session, beside its status file: what a nebd leaves for the next one.
 //!
 //! nebd writes it; `spline` reads and removes it. It is not synced, because it is void after a
-//! reboot. An empty file means that no gateway has accepted the export yet.
+//! reboot. Only its [copy](durable_path) is. An empty file means that no gateway has accepted the
+//! export yet.
 //!
 //! Versions, newest first:
 //!
@@ -17,6 +18,9 @@ pub const VERSION: u32 = 1;
 /// Bytes of the file. Always the same and within a page, so that one write replaces all of it.
 pub const FILE_BYTES: usize = 1024;
 const WELCOME_BYTES: usize = 160;
+/// Where the status files of an installed host lie, and where the copies of their records do.
+const STATUS_DIR: &str = "/run/spline/nebd";
+const DURABLE_DIR: &str = "/var/lib/spline-nebd";
 
 /// A session of a volume. What a client has cached, and the requests that it sends again, are void
 /// once another host has written the volume, or another volume has its name.
@@ -121,6 +125,13 @@ pub fn paths(status_file: &Path) -> [PathBuf; 2] {
     [migration_path(status_file), ordinary_path(status_file)]
 }
 
+/// The copy of an NBD export's record that outlasts a reboot, as a client on another host does.
+/// It counts only if there is no record. `None` outside the default runtime directory.
+pub fn durable_path(status_file: &Path) -> Option<PathBuf> {
+    let name = status_file.strip_prefix(STATUS_DIR).ok()?;
+    Some(ordinary_path(&Path::new(DURABLE_DIR).join(name)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,6 +150,13 @@ mod tests {
 
         let released = Record::read(&text.as_bytes()[..160]).expect("reads");
         assert_eq!(released, Some(Record { details: None, ..record }));
+    }
+
+    #[test]
+    fn only_the_default_directory_has_durable_copies() {
+        let copy = durable_path(Path::new("/run/spline/nebd/vm+a.b.json"));
+        assert_eq!(copy, Some("/var/lib/spline-nebd/vm+a.b.last".into()));
+        assert_eq!(durable_path(Path::new("/run/spline/csi/nebd/a.json")), None);
     }
 
     #[test]

@@ -137,10 +137,20 @@ pub(crate) fn turn_path(runtime_dir: &Path, kind: Kind, volume: &str) -> PathBuf
     record::migration_path(&path(runtime_dir, kind, volume))
 }
 
+/// Where an export's record may lie. The first file that exists counts.
+fn record_paths(runtime_dir: &Path, kind: Kind, volume: &str) -> Vec<PathBuf> {
+    let status_file = path(runtime_dir, kind, volume);
+    let mut paths = Vec::from(record::paths(&status_file));
+    if kind == Kind::Nbd {
+        paths.extend(record::durable_path(&status_file));
+    }
+    paths
+}
+
 /// Whether the export's record says that it has a client, or that the end of a nebd has cut one off
 /// which may return. `None` if there is no record that tells.
 pub(crate) fn expects_clients(runtime_dir: &Path, kind: Kind, volume: &str) -> Option<bool> {
-    let paths = record::paths(&path(runtime_dir, kind, volume));
+    let paths = record_paths(runtime_dir, kind, volume);
     let found = paths.iter().find_map(|path| open(path).and_then(Record::read).ok().flatten());
     Some(found?.details?.has_clients)
 }
@@ -152,7 +162,7 @@ pub(crate) fn expects_clients(runtime_dir: &Path, kind: Kind, volume: &str) -> O
 /// Those of the file system.
 pub(crate) fn forget_session(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
     use std::io::ErrorKind::{InvalidFilename, NotFound};
-    for path in record::paths(&path(runtime_dir, kind, volume)) {
+    for path in record_paths(runtime_dir, kind, volume) {
         match std::fs::remove_file(&path) {
             Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => {}
             outcome => outcome.with_context(|| {
