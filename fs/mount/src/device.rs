@@ -4,6 +4,7 @@ use crate::fuse::{self, Request, Root};
 use crate::memfd::Inbox;
 use crate::polling::Polling;
 use crate::sys;
+use crate::trusted_names::{self, Listings};
 use crate::unmount::Syncs;
 use rustix::io::{Errno as SystemError, write};
 use spline_fileclient::{Call, Caller, Event, Invalidation, Kernel, Reply, Target};
@@ -42,6 +43,7 @@ pub(crate) struct Device {
     dropped: usize,
     polling: Polling,
     syncs: Syncs,
+    listings: Listings,
 }
 
 impl Device {
@@ -78,6 +80,7 @@ impl Device {
             dropped: 0,
             polling,
             syncs: Syncs::default(),
+            listings: Listings::default(),
         }
     }
 
@@ -93,6 +96,11 @@ impl Device {
                     tracing::trace!(caller.id, caller.opcode, "call");
                     if matches!(call, Call::Query { handle: None, query: Query::Sync }) {
                         self.syncs.add(caller);
+                    }
+                    if matches!(call, Call::Query { query: Query::XattrNames(_), .. })
+                        && let Some(thread) = self.inbox.request().and_then(fuse::thread_of)
+                    {
+                        self.listings.add(caller.id, thread);
                     }
                     self.polling.note_call(Instant::now());
                     return Poll::Ready(Ok(Event::Call(caller, call)));
@@ -149,7 +157,13 @@ impl Kernel for Device {
     }
 
     fn reply(&mut self, caller: Caller, reply: Result<Reply, Errno>) {
-        let reply = reply.and_then(|reply| self.root.reply_for_kernel(caller, reply));
+        let mut reply = reply.and_then(|reply| self.root.reply_for_kernel(caller, reply));
+        if let Some(thread) = self.listings.remove(caller.id)
+            && let Ok(Reply::Bytes(names)) = &mut reply
+            && let Some(left) = trusted_names::filter(names, thread)
+        {
+            *names = left.into();
+        }
         tracing::trace!(caller.id, error = ?reply.as_ref().err(), "reply");
         send(&self.descriptor, fuse::encode_reply(self.outbox, caller, self.generation, &reply));
         self.polling.note_reply(Instant::now());

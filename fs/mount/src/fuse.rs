@@ -14,7 +14,7 @@ mod root;
 pub use init::Init;
 pub use reply::{encode_attribute_invalidation, encode_invalidation, encode_probe};
 pub use reply::{encode_refusal, encode_reply, encode_resend};
-pub use request::{Request, decode, id_of};
+pub use request::{Request, decode, id_of, thread_of};
 pub use root::Root;
 
 /// Room for any message without its data, bytes.

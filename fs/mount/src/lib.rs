@@ -26,4 +26,5 @@ pub mod pair;
 mod polling;
 mod scope;
 mod sys;
+mod trusted_names;
 mod unmount;

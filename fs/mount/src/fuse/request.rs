@@ -59,6 +59,11 @@ pub fn id_of(request: &[u8]) -> Option<u64> {
     Fields(request).header().ok().map(|header| header.id)
 }
 
+/// The thread that has made a request.
+pub fn thread_of(request: &[u8]) -> Option<u32> {
+    Fields(request).header().ok().map(|header| header.thread)
+}
+
 /// Decodes a request. Few need the time, so `now` is a function.
 pub fn decode(request: &[u8], root: Root, now: fn() -> Time) -> Request {
     let mut fields = Fields(request);

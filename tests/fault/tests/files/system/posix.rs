@@ -188,7 +188,11 @@ fn xattrs(dir: &Directory) -> Result<()> {
             prints $value getfattr --only-values -d $B/file
         done
         setfattr -x user.key $A/file
-        prints '' getfattr -d $B/file"#,
+        prints '' getfattr -d $B/file
+
+        setfattr -n trusted.key -v value $A/file
+        getfattr -m - $B/file | grep -x trusted.key
+        prints '' nobody getfattr -m - $B/file"#,
     )
 }
 
