@@ -27,6 +27,13 @@ pub(crate) fn edit(path: &Path, text: &str) -> std::io::Result<()> {
     replace_durably(&path, text.as_bytes(), options)
 }
 
+/// As [`replace`], for a secret that only the caller may read.
+pub(crate) fn replace_secret(path: &Path, text: &str) -> std::io::Result<()> {
+    let new = path.with_added_extension("new");
+    let options = Options { mode: Mode::Exact(0o600), owner: None, temporary: Some(&new) };
+    replace_durably(path, text.as_bytes(), options)
+}
+
 fn replace_with(path: &Path, new: &Path, text: &str) -> std::io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     if !dir.exists() {

@@ -393,6 +393,8 @@ pub enum Content {
     MovedBy(MoveId),
     /// It is the destination of a move, and has served the caller. So that move has switched.
     Served,
+    /// As `Valid`, and also a plain volume of a tenant with a key, which the caller encrypts.
+    AwaitsEncryption,
     /// Also what a move has only begun to fill.
     Incomplete,
     /// Also what a move has left behind.

@@ -104,7 +104,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
             None => Gateway::start_as_process(config, launch, &mut registry).await,
         }
     })?;
-    let page = page.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
+    let admits = |from, token: Option<&str>| spline_trust::current().admit_scraper(from, token);
+    let page =
+        page.map(|socket| metrics::serve_to_scrapers(socket, registry, admits)).transpose()?;
     let announced =
         flags.common.announce(&format!("links at {}", gateway.link_path().display()))?;
 

@@ -32,6 +32,7 @@ use spline_types::lock::Mutex;
 use spline_types::{BlockOp, BlockRequest, Fault, Invalid, VolumeName};
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 use throttle::Throttle;
@@ -53,6 +54,8 @@ pub(crate) struct Session {
     pub(crate) since: SystemTime,
     /// Held while the volume is reopened.
     pub(crate) opening: tokio::sync::Mutex<()>,
+    /// It was opened for the move that encrypts the volume for its tenant.
+    pub(crate) awaits_encryption: AtomicBool,
     members: Mutex<Members>,
     /// The nebds that have borrowed the volume's file.
     pub(crate) loans: Arc<Loans>,
@@ -193,6 +196,7 @@ impl Session {
             metrics,
             lifecycle: Arc::new(Lifecycle::new(leaving)),
             since,
+            awaits_encryption: AtomicBool::new(false),
             opening: tokio::sync::Mutex::default(),
             members,
             loans,

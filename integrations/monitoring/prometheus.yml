@@ -9,12 +9,16 @@ rule_files:
 
 scrape_configs:
   - job_name: spline
+    # Without it, the series of volumes and tenants are missing. `spline init` writes it to /etc/spline/metrics.token.
+    authorization: {credentials_file: spline.token}
     http_sd_configs:
       - url: http://host1:9750/targets
     relabel_configs:
       - {target_label: cluster, replacement: main}
   # Optional: only the alert SplineExportWithoutGateway needs it. The alert rules rely on the names of the jobs.
+  # Each nebd needs the token in its variable SPLINE_METRICS_TOKEN.
   - job_name: spline-nebd
+    authorization: {credentials_file: spline.token}
     static_configs:
       - targets: ["host1:9711"]
         labels: {cluster: main}

@@ -9,8 +9,8 @@ const add = () => ({
   title: "Add a token",
   fields: [
     { name: "name", label: "Name" },
-    { name: "role", label: "Role", options: ["viewer", "operator", "admin", "signer"],
-      hint: "A viewer looks. An operator also changes volumes, snapshots and backups. An admin does everything. A signer only lets hosts join as gateways." },
+    { name: "role", label: "Role", options: ["viewer", "operator", "admin", "signer", "scraper"],
+      hint: "A viewer looks. An operator also changes volumes, snapshots and backups. An admin does everything. A signer only lets hosts join as gateways. A scraper only reads metrics." },
     { name: "prefix", label: "Prefix", placeholder: "team-a/", optional: true, hint: "Keeps an operator to the volumes whose names begin so. A signer needs it, for its hosts." },
     { name: "tenant", label: "Tenant", optional: true, hint: "Keeps the token to that tenant's volumes, or a signer to its hosts." },
     { name: "days", label: "Valid for days", optional: true },

@@ -26,7 +26,7 @@ async fn list_tokens(Extension(mds): Mds, Query(paging): Query<Paging>) -> Reply
 #[serde(deny_unknown_fields)]
 struct TokenRequest {
     name: String,
-    /// `viewer`, `operator`, `admin` or `signer`.
+    /// `viewer`, `operator`, `admin`, `signer` or `scraper`.
     #[schema(example = "viewer")]
     role: String,
     /// Keeps an operator to the volumes, and a signer to the hosts, whose names begin with this.

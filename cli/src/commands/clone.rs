@@ -2,12 +2,14 @@
 //!
 //! Called by `main`. Must not know generated types, or how a clone reads through its layers.
 
+use super::volume::named_move::until_encrypted;
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::size::NewSize;
 use crate::flags::value;
 use crate::mds_connection::Caller;
 use crate::ui::exit_status::{Refusal, help_with_example};
 use crate::ui::output::WrongUsage;
+use crate::ui::progress::ProgressFlags;
 use spline_admin::MdsClient;
 use spline_types::{ByteSize, VolumeName};
 
@@ -15,7 +17,8 @@ use spline_types::{ByteSize, VolumeName};
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum CloneCommand {
     /// Create a volume with the content of a snapshot or of another volume. It is usable at once,
-    /// and takes space only for what is written to it
+    /// and takes space only for what is written to it. A tenant with a key gets an encrypted copy
+    /// of a plain source instead
     #[command(after_help = help_with_example("spline clone debian@golden vm2 --size 40G"))]
     Clone {
         /// VOLUME@SNAPSHOT, or a volume as it is now
@@ -29,9 +32,11 @@ pub(crate) enum CloneCommand {
         size: Option<NewSize>,
         #[command(flatten)]
         attributes: AttributeFlags,
-        /// Changes nothing: it is ready when the command returns
+        /// Do not wait for an encrypted copy. Any other clone is ready when the command returns
         #[arg(long)]
         no_wait: bool,
+        #[command(flatten)]
+        progress: ProgressFlags,
     },
     /// List the clones that need a snapshot, or any snapshot of a volume
     #[command(after_help = "Example:\n  spline children debian@golden")]
@@ -52,18 +57,24 @@ pub(crate) async fn run(command: CloneCommand, caller: &Caller) -> anyhow::Resul
             "a clone can not be smaller than its source, leave --size out: size=0".into(),
         )
         .into()),
-        CloneCommand::Clone { source, name, size, attributes, .. } => {
+        CloneCommand::Clone { source, name, size, attributes, no_wait, progress } => {
             let size = match size {
                 Some(size) => Some(size.total(size_of(&client, &source)).await?),
                 None => None,
             };
-            let cloned = client.create_clone(&source, &name, size, &attributes.get()).await?;
+            let mut cloned = client.create_clone(&source, &name, size, &attributes.get()).await?;
+            let what =
+                if cloned.volume.encryption().is_some() { "encrypted copy" } else { "clone" };
+            if !no_wait {
+                cloned.volume =
+                    until_encrypted(&client, &name, cloned.volume, progress, output).await?;
+            }
             crate::volume_names::warn_of_pool(&client, &cloned.volume, output).await;
             output.print(&cloned, |cloned| {
                 let since = if cloned.existed { ", exists already" } else { "" };
                 let (size, hint) =
                     (ByteSize(cloned.volume.size_bytes), super::fs::mount_hint(&cloned.volume));
-                format!("{name}  {size}  clone of {source}{since}{hint}")
+                format!("{name}  {size}  {what} of {source}{since}{hint}")
             })
         }
         CloneCommand::Children { name } => {

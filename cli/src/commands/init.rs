@@ -6,19 +6,24 @@
 use crate::commands::host::invitation::{self, Invitation};
 use crate::commands::host::until_done;
 use crate::flags::Global;
-use crate::mds_connection;
 use crate::setup::services::{self, MdsConfig};
 use crate::setup::steps::{DryRun, Steps};
 use crate::setup::{address, disks};
 use crate::ui::output::{Output, list};
+use crate::{config_file, mds_connection};
 use anyhow::{Context, ensure};
 use serde::Serialize;
-use spline_trust::{Credentials, HostDir, HostName};
+use spline_admin::MdsClient;
+use spline_trust::{Credentials, HostDir, HostName, TokenRole};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 
 /// Longest wait for the host's certificate, which takes a second.
 const CERTIFICATE_LIMIT_S: u32 = 30;
+/// The name of the token for Prometheus, and its file.
+const SCRAPER: &str = "prometheus";
+const SCRAPER_FILE: &str = "/etc/spline/metrics.token";
 
 /// The cluster to found.
 #[derive(clap::Args, Debug)]
@@ -81,6 +86,8 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
             anyhow::Ok(client.settings(settings).await?)
         };
         steps.take("store trash_time in the metadata".into(), store).await?;
+        let add = async { add_scraper(&connect().await?, output).await };
+        steps.take(format!("write a token for Prometheus to {SCRAPER_FILE}"), add).await?;
     }
     if !names.is_empty() {
         let invite = async { invitation::for_start(&connect().await?, &names, false).await };
@@ -101,6 +108,28 @@ pub(crate) async fn run(args: Init, global: &Global, output: Output) -> anyhow::
         report.cluster_id
     );
     steps.finish(report, &text)
+}
+
+/// Makes the token with which Prometheus sees names, unless the cluster has one.
+async fn add_scraper(client: &MdsClient, output: Output) -> anyhow::Result<()> {
+    let role = TokenRole::Scraper;
+    if client.tokens().await?.iter().any(|token| token.role == role.as_str()) {
+        return Ok(());
+    }
+
+    let made = match client.add_token(SCRAPER.into(), role, String::new(), None, None).await {
+        // A cluster of an older level works without it.
+        Err(refusal @ spline_admin::Error::Refused { .. }) => {
+            output.warn(&format!("no token for Prometheus was made: {refusal}"));
+            return Ok(());
+        }
+        made => made?,
+    };
+    let written = config_file::replace_secret(Path::new(SCRAPER_FILE), &made.secret.reveal());
+    if written.is_err() {
+        client.remove_token(SCRAPER.into()).await?;
+    }
+    Ok(written?)
 }
 
 /// Makes all checks, and returns the metadata server's config and this host's address.

@@ -27,7 +27,7 @@ pub(crate) enum TenantCommand {
     /// List the tenants with their space, and the public images
     #[command(after_help = "Example:\n  spline tenant ls")]
     Ls,
-    /// Change a tenant. A setting that is not named stays as it is, and so do its volumes
+    /// Change a tenant. A setting that is not named stays as it is
     #[command(
         group = clap::ArgGroup::new("any").args(["size", "volumes", "stored", "pool", "key"]).required(true).multiple(true),
         after_help = "Examples:\n  \
@@ -71,7 +71,8 @@ pub(crate) struct Settings {
     /// The only pool of its new volumes; or any
     #[arg(long, value_parser = pool)]
     pool: Option<Unless<PoolName>>,
-    /// Encrypt its new volumes under this wrapping key, which wraps nobody else's from then on
+    /// Encrypt its new and its plain volumes under this wrapping key, which wraps nobody else's
+    /// from then on
     #[arg(long)]
     key: Option<KeyName>,
 }

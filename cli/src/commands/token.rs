@@ -22,11 +22,12 @@ pub(crate) enum TokenCommand {
                             viewer     look\n  \
                             operator   also change volumes, snapshots, backups and schedules\n  \
                             admin      also disks, hosts, pools, quotas, tokens and the audit log\n  \
-                            signer     only list, add and remove the gateways' hosts of a prefix")]
+                            signer     only list, add and remove the gateways' hosts of a prefix\n  \
+                            scraper    only read the metrics that name volumes and tenants")]
     Add {
         /// Its name, which the audit log shows
         name: String,
-        /// viewer, operator, admin or signer
+        /// viewer, operator, admin, signer or scraper
         #[arg(long)]
         role: TokenRole,
         /// Let an operator see and change only the volumes whose names begin with this. A signer

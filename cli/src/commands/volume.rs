@@ -5,7 +5,7 @@
 mod list;
 mod live_move;
 mod losses;
-mod named_move;
+pub(super) mod named_move;
 mod remove;
 
 pub(crate) use remove::RemoveFlags;

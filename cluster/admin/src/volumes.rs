@@ -119,6 +119,11 @@ plain_message! {
 }
 
 impl Volume {
+    /// The move that replaces this plain volume by an encrypted copy.
+    pub fn encryption(&self) -> Option<&RunningMove> {
+        self.moving.as_ref().filter(|it| it.encrypted && self.key.is_empty())
+    }
+
     /// Whether it is a shared file system.
     pub fn is_file_system(&self) -> bool {
         self.kind == VolumeKind::FileSystem.as_str()

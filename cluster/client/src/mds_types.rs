@@ -117,6 +117,8 @@ pub struct SessionOptions {
     /// The caller receives a round of a mirror. It needs no key, and writes the data as it is
     /// stored.
     pub receives: bool,
+    /// The caller is the move that encrypts a plain volume of a tenant with a key.
+    pub encrypts: bool,
 }
 
 /// A newly opened session.

@@ -157,7 +157,9 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     });
     let Some(mut mds) = started.transpose()? else { return Ok(()) };
     runtime.block_on(async { mds.keep_history() });
-    let _metrics = scrapers.map(|socket| metrics::serve_on(socket, registry)).transpose()?;
+    let admits = |from, token: Option<&str>| spline_trust::current().admit_scraper(from, token);
+    let _metrics =
+        scrapers.map(|socket| metrics::serve_to_scrapers(socket, registry, admits)).transpose()?;
     let _announced = flags.common.announce(&format!("metadata on {}", mds.address()))?;
 
     let failed = runtime.block_on(async {

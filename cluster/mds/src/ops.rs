@@ -6,6 +6,7 @@ pub(crate) mod audit;
 pub(crate) mod background;
 pub(crate) mod chunkservers;
 pub(crate) mod context;
+pub(crate) mod encryption;
 pub(crate) mod file_systems;
 pub(crate) mod gateways;
 pub(crate) mod health;

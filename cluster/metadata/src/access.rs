@@ -18,6 +18,8 @@ pub enum Operation {
     Open,
     /// A portal, a move that keeps the name, or an export with `--force` opens it.
     OpenAsOwner,
+    /// The move that encrypts it for its tenant opens it.
+    OpenToEncrypt,
     /// It gets an export over NVMe.
     ExportOverNvme,
     /// Changes its size.
@@ -91,6 +93,8 @@ pub enum State {
     Standby,
     /// That side is the older primary of a split brain, or may be: its metadata was restored.
     Superseded,
+    /// See [`MetaState::awaits_encryption`].
+    AwaitsEncryption,
     /// A gateway has it open, or waits for it.
     Open,
 }
@@ -102,12 +106,17 @@ impl Operation {
     pub const fn refused_in(self) -> &'static [State] {
         use State::*;
         match self {
-            Self::Open =>
-                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem, Standby, Superseded],
-            Self::OpenAsOwner => &[InTrash, MoveInDoubt, OldCopy, FileSystem, Standby, Superseded],
+            Self::Open => &[
+                InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem, Standby, Superseded,
+                AwaitsEncryption,
+            ],
+            Self::OpenAsOwner => &[
+                InTrash, MoveInDoubt, OldCopy, FileSystem, Standby, Superseded, AwaitsEncryption,
+            ],
+            Self::OpenToEncrypt => &[InTrash, MoveInDoubt, OldCopy, FileSystem, Mirrored],
             Self::ExportOverNvme => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, FileSystem,
-                Standby, Superseded, Open,
+                Standby, Superseded, AwaitsEncryption, Open,
             ],
             Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving, Standby],
             Self::Rename => &[InTrash, MoveInDoubt, ExportedOverNvme, Moving, MoveSource, Open],
@@ -131,14 +140,14 @@ impl Operation {
             ],
             Self::Adopt => &[
                 InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moved, Unfinished, Moving,
-                MoveSource, Loading, Mirrored, Open,
+                MoveSource, Loading, Mirrored, AwaitsEncryption, Open,
             ],
             Self::Tier => &[Mirrored],
             Self::Serve => &[Standby],
-            Self::Mount => &[Standby, Superseded],
+            Self::Mount => &[Standby, Superseded, AwaitsEncryption],
             Self::Mirror => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, Loading, Lost,
-                Unformatted, Mirrored,
+                Unformatted, Mirrored, AwaitsEncryption,
             ],
             Self::Transfer => &[Lost],
             Self::Demote => &[RollingBack, Protected, ExportedOverNvme, Open],
@@ -158,14 +167,14 @@ impl Operation {
             Self::Delete => &[Protected, ExportedOverNvme],
             Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName
             | Self::Adopt | Self::Tier | Self::Serve | Self::Mirror | Self::Transfer
-            | Self::Demote | Self::Mount => &[],
+            | Self::Demote | Self::Mount | Self::OpenToEncrypt => &[],
         }
     }
 
     /// As it reads after "can not be".
     const fn done(self) -> &'static str {
         match self {
-            Self::Open | Self::OpenAsOwner | Self::Serve => "opened",
+            Self::Open | Self::OpenAsOwner | Self::OpenToEncrypt | Self::Serve => "opened",
             Self::Mount => "mounted",
             Self::Tier => "given a tier",
             Self::Mirror | Self::Transfer => "mirrored",
@@ -323,6 +332,7 @@ impl MetaState {
             State::Mirrored | State::Standby | State::Superseded => {
                 refusal_of_mirror(state, self.mirrors.of_volume(*id)?, name, operation)
             }
+            State::AwaitsEncryption => self.refusal_of_plain(volume),
             State::Open => None,
         }
     }

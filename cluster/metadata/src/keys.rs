@@ -1,24 +1,37 @@
 //! The wrapping keys, and which volumes need them.
 
 use super::MetaState;
+use super::access::Operation;
 use super::command::keys::KeyCommand;
 use super::command::{Answer, Outcome};
 use super::record::Volume;
 use super::record::keys::{Encryption, KnownKey};
 use super::record::pools::Attributes;
+use super::record::snapshots::Source;
 use super::record::tenants::Provenance;
 use super::refusal::Refusal;
 use super::row_key::Key;
 use spline_keys::{KeyId, KeyName, WrappedKey};
 use spline_trust::Tenant;
 use spline_types::ordered::{map_of, set_of};
-use spline_types::{Level, TenantId, VolumeId};
+use spline_types::{Level, TenantId, VolumeId, VolumeName};
 use std::collections::BTreeMap;
 
 /// Most wrapping keys. Old ones stay as long as their backups.
 const KEYS_MAX: usize = 64;
 /// The same from level 6 on, where tenants have keys too. A gateway reports no more.
 const KEYS_WITH_TENANTS_MAX: usize = 256;
+
+/// How a new volume gets its first content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Filling {
+    /// It is empty, and a guest, a command or a mirror writes it.
+    Writes,
+    /// It reads a snapshot or a backup, of which a move can make an encrypted copy.
+    Layer,
+    /// It reads a backup, which is not to be copied.
+    Store,
+}
 
 impl MetaState {
     /// The wrapping keys, the current one first.
@@ -173,19 +186,140 @@ impl MetaState {
         Ok(())
     }
 
-    /// Checks the encryption of a new volume, whose key or pool may have changed since it was asked
-    /// for.
-    pub(super) fn may_store(&self, attributes: &Attributes) -> Result<(), Refusal> {
+    /// Whether the tenant has a key of its own, and so stores no plain text.
+    pub fn requires_encryption(&self, tenant: TenantId) -> bool {
+        self.level() >= Level::TENANT_ENCRYPTION
+            && !tenant.is_operator()
+            && self.key_of(tenant).is_some()
+    }
+
+    /// Whether the volume is plain although its tenant has a key. No new guest opens it, and the
+    /// leader replaces it by an encrypted copy. This follows from the rows, so it holds whichever
+    /// command has made the volume or brought it back.
+    pub fn awaits_encryption(&self, volume: &Volume) -> bool {
+        volume.has_plain_content() && self.requires_encryption(volume.id.tenant())
+    }
+
+    /// Whether the volume is encrypted, or will be before a guest opens it.
+    pub fn is_encrypted_for_guests(&self, volume: &Volume) -> bool {
+        volume.attributes.encryption.key().is_some() || self.awaits_encryption(volume)
+    }
+
+    /// The volumes of tenants with a key that are plain, and the old copies of such volumes.
+    pub fn plain_despite_key(&self) -> impl Iterator<Item = &Volume> {
+        let tenants = set_of(self.counters.keys.iter().map(|key| key.tenant));
+        let tenants = tenants.into_iter().filter(|tenant| !tenant.is_operator());
+        let all = tenants.flat_map(|tenant| self.volumes_of(tenant));
+        all.filter(|volume| volume.attributes.encryption == Encryption::Plain)
+    }
+
+    /// Decides whether a new volume may have this encryption. Its key, its pool or its tenant may
+    /// have changed since it was asked for.
+    ///
+    /// # Errors
+    /// `Precondition`, with the remedy.
+    pub fn may_store(
+        &self,
+        name: &VolumeName,
+        attributes: &Attributes,
+        filling: Filling,
+    ) -> Result<(), Refusal> {
+        if let Encryption::Key(key) = &attributes.encryption {
+            return self.adopt_key(key).map(drop);
+        }
+
+        if self.requires_encryption(self.tenants().id_for(name.as_str())) {
+            let remedy = match filling {
+                Filling::Layer if attributes.file_system.is_none() => return Ok(()),
+                _ if attributes.file_system.is_some() => {
+                    "copy its files into a new file system of the tenant; an admin can restore a \
+                     backup under a name outside the tenant for that"
+                }
+                Filling::Layer | Filling::Store => {
+                    "restore without --lazy, which makes an encrypted copy; an admin can read a \
+                     damaged backup under a name outside the tenant"
+                }
+                Filling::Writes => {
+                    "repeat the command, or for a mirror first encrypt the primary with spline \
+                     volume move --encrypt"
+                }
+            };
+            return Err(Refusal::precondition(format!(
+                "the tenant has a key and stores no plain text, but the source is plain; {remedy}: \
+                 name={name}"
+            )));
+        }
+
         let pool = self.pools.get(attributes.pool);
-        match &attributes.encryption {
-            Encryption::Key(key) => self.adopt_key(key).map(drop),
-            _ if pool.encrypts => Err(Refusal::precondition(format!(
+        if pool.encrypts {
+            return Err(Refusal::precondition(format!(
                 "the pool takes only encrypted volumes, and the source is plain; choose another \
                  pool, and then move the volume with spline volume move --pool: pool={}",
                 pool.name
-            ))),
-            _ => Ok(()),
+            )));
         }
+        Ok(())
+    }
+
+    /// Refuses a tenant's first key while a guest could go on writing plain text, or one of its
+    /// plain volumes cannot be encrypted.
+    pub(super) fn ensure_can_encrypt_all(&self, tenant: TenantId) -> Result<(), Refusal> {
+        if self.level() < Level::TENANT_ENCRYPTION || self.key_of(tenant).is_some() {
+            return Ok(());
+        }
+
+        for volume in self.volumes_of(tenant).filter(|it| it.has_plain_content()) {
+            let obstacle = self.obstacle_to_encryption(volume).or_else(|| {
+                let is_used = volume.session.is_some() || self.nvme.get(volume.id).is_some();
+                (is_used || self.move_of(volume.id).is_some()).then(|| {
+                    "it is exported or being moved; end that until the tenant has its key".into()
+                })
+            });
+            if let Some(obstacle) = obstacle {
+                return Err(Refusal::in_use(format!(
+                    "a tenant with a key stores no plain text, and {} cannot be encrypted now: \
+                     {obstacle}",
+                    volume.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Why no move can encrypt a plain volume, with the remedy. `None` also during its move.
+    pub fn obstacle_to_encryption(&self, volume: &Volume) -> Option<String> {
+        let name = &volume.name;
+        if volume.is_file_system() {
+            return Some(format!(
+                "it is a file system; mount a snapshot of it, copy the files into an encrypted \
+                 file system, and then delete {name}"
+            ));
+        }
+        if self.move_of(volume.id).is_some() {
+            return None;
+        }
+        self.permit(volume, Operation::MoveKeepingName).err().map(|refusal| refusal.message)
+    }
+
+    /// The refusal for whoever would write a volume that awaits its encryption.
+    pub(super) fn refusal_of_plain(&self, volume: &Volume) -> Option<Refusal> {
+        // Nobody writes a salvaged volume, and its owner must be able to read it.
+        if !self.awaits_encryption(volume) || volume.unaccepted_loss().is_some() {
+            return None;
+        }
+
+        let name = &volume.name;
+        Some(match self.obstacle_to_encryption(volume) {
+            // An export waits on this kind, and gives up on the other.
+            None => Refusal::unavailable(format!(
+                "the volume is being encrypted with its tenant's key, and can be used afterwards; \
+                 spline volume info {name} shows how far that is: name={name}"
+            )),
+            Some(obstacle) => Refusal::invalid(format!(
+                "the tenant has a key and stores no plain text, and {name} cannot be encrypted: \
+                 {obstacle}"
+            )),
+        })
     }
 
     pub(super) fn change_keys(&mut self, command: &KeyCommand) -> Outcome {
@@ -265,6 +399,17 @@ impl MetaState {
 }
 
 impl Volume {
+    /// Whether it is plain, and is not what a move has left behind.
+    pub fn has_plain_content(&self) -> bool {
+        let Attributes { encryption, move_record, former_name, .. } = &self.attributes;
+        *encryption == Encryption::Plain && move_record.redirect.is_none() && former_name.is_none()
+    }
+
+    /// What it was cloned or restored from, also if an encrypted copy has replaced that clone.
+    pub fn source(&self) -> Option<&Source> {
+        self.lineage.source.as_ref().or(self.attributes.copied_from.as_deref())
+    }
+
     /// Its key, for whoever reads or copies its data; `None` if it is plain.
     ///
     /// # Errors

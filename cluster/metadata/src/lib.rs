@@ -17,7 +17,7 @@ mod copysets;
 mod file_systems;
 pub mod hosts;
 pub mod json_encoding;
-mod keys;
+pub mod keys;
 pub mod members;
 pub mod mirrors;
 pub mod moves;

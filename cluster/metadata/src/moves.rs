@@ -198,7 +198,10 @@ impl MetaState {
                 self.begin_move(source, attributes, rate, now_ms)?
             }
             MoveCommand::Repeat { copy, rate } => {
-                let closed_at = self.move_to(copy)?.source.closed_at();
+                let NamedMove { source, replacement, .. } = self.move_to(copy)?;
+                // Only the move has had such a volume open since.
+                let still_closed = replacement.closed_at.filter(|_| self.awaits_encryption(source));
+                let closed_at = source.closed_at().or(still_closed);
                 self.change_replacement(copy, |it| {
                     it.attempt += u32::from(!take(&mut it.error).is_empty());
                     (it.rate, it.closed_at) = (rate.unwrap_or(it.rate), closed_at);
@@ -335,6 +338,12 @@ impl MetaState {
         let old_name = self.free_name(&name, "old", old.number())?;
         let (source, copy_identity) = (self.existing(old)?.clone(), self.existing(new)?.identity());
 
+        let copied_from = if self.awaits_encryption(&source) {
+            source.source().cloned().map(Box::new)
+        } else {
+            None
+        };
+
         self.change_volume(old, |row| {
             (row.name, row.limits, row.run) = (old_name, VolumeLimits::NONE, None);
             row.attributes = Attributes {
@@ -352,6 +361,7 @@ impl MetaState {
                 encryption: take(&mut row.attributes.encryption),
                 identity: source.identity(),
                 former_name: None,
+                copied_from,
                 ..source.attributes.clone()
             };
         });

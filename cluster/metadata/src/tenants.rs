@@ -155,6 +155,10 @@ impl MetaState {
             self.pools.get_mut(pool)?;
         }
         if let Some(key) = &change.key {
+            // A tenant that a restore has found gets back the key that it had.
+            if row.provenance == Provenance::Added {
+                self.ensure_can_encrypt_all(tenant.id)?;
+            }
             self.give_key(key, tenant)?;
         }
 

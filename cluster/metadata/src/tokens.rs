@@ -7,7 +7,7 @@ use super::command::{Answer, Outcome};
 use super::record::tokens::{Purpose, Token};
 use super::refusal::Refusal;
 use super::row_key::Key;
-use spline_trust::TokenHash;
+use spline_trust::{TokenHash, TokenRole};
 use std::collections::BTreeMap;
 
 /// Most tokens, and most logins.
@@ -26,6 +26,11 @@ impl MetaState {
         &self.tokens
     }
 
+    /// The tokens that may read names in the metrics. The policy takes them to each process.
+    pub fn scrapers(&self) -> impl Iterator<Item = TokenHash> {
+        self.tokens.iter().filter(|(_, it)| it.role == TokenRole::Scraper).map(|(hash, _)| *hash)
+    }
+
     /// The link with this code.
     ///
     /// # Errors
@@ -39,6 +44,7 @@ impl MetaState {
 
     pub(super) fn change_tokens(&mut self, command: &TokenCommand) -> Outcome {
         self.require_pools("a token")?;
+        let scrapers = self.scrapers().count();
         match *command {
             TokenCommand::Add(hash, ref token) => self.add_token(hash, token)?,
             TokenCommand::Remove(ref name) => self.tokens.retain(|_, token| token.name != *name),
@@ -53,6 +59,11 @@ impl MetaState {
             }
         }
 
+        // A register without a revision has no policy yet.
+        if self.scrapers().count() != scrapers && self.register.revision > 0 {
+            self.register.revision += 1;
+            self.changed.insert(Key::Hosts);
+        }
         self.changed.insert(Key::Tokens);
         Ok(Answer::Done)
     }

@@ -115,7 +115,8 @@ impl MetaState {
         self.change_volume(id, |volume| {
             (volume.name, volume.trashed, volume.attributes.former_name) = (name, None, None);
         });
-        if was_flattening {
+        // A flatten would copy plain text.
+        if was_flattening && !self.volume(id).is_some_and(|it| self.awaits_encryption(it)) {
             self.resume_flatten(id, now_ms);
         }
     }

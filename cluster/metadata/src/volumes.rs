@@ -5,6 +5,7 @@ use super::access::Operation;
 use super::command::pools::{AttributeCommand, NewSettings};
 use super::command::snapshots::NewVolume;
 use super::file_systems::ensure_servable;
+use super::keys::Filling;
 use super::moves::COPY_EPOCH_GAP;
 use super::record::salvage::{Stamp, Stamps};
 use super::record::snapshots::Lineage;
@@ -35,9 +36,14 @@ impl MetaState {
         let NewVolume { ref name, size, ref attributes, .. } = *new;
         self.ensure_name_is_free(name)?;
         self.pools.get_mut(attributes.pool)?;
-        self.may_store(attributes)?;
+        let filling = if lineage.layered { Filling::Layer } else { Filling::Writes };
+        self.may_store(name, attributes, filling)?;
         self.ensure_kind_fits(new)?;
-        self.may_promise(name, size, None)?;
+        // The copy takes the place of its source, and a full quota must not keep that plain.
+        let replaced = attributes.replacement.as_ref().and_then(|it| self.volume(it.source));
+        if !replaced.is_some_and(|source| self.awaits_encryption(source)) {
+            self.may_promise(name, size, None)?;
+        }
         self.ensure_tenant_takes(new)?;
 
         let id = self.next_volume_id(name, attributes.file_system.is_some(), 0);

@@ -109,6 +109,7 @@ impl Cluster {
             known,
             ignores_redirect,
             moved_by,
+            encrypts: options.content == Content::AwaitsEncryption,
             ..SessionOptions::default()
         };
         match options.mode {

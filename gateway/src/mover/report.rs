@@ -32,6 +32,8 @@ pub(crate) struct Order {
     pub(crate) copy: u64,
     pub(crate) attempt: u32,
     pub(crate) source: Identity,
+    /// The source is plain and its tenant has a key, so no new export may use it.
+    pub(crate) awaits_encryption: bool,
 }
 
 #[derive(Clone, Debug)]

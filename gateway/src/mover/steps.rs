@@ -71,7 +71,10 @@ pub(super) async fn run(
     if order.is_none() {
         links.aliases.ensure_room()?;
     }
-    let options = OpenOptions { known: order.map(|it| it.source), ..OpenOptions::default() };
+    let awaits_encryption = order.is_some_and(|it| it.awaits_encryption);
+    let content = if awaits_encryption { Content::AwaitsEncryption } else { Content::Valid };
+    let options =
+        OpenOptions { known: order.map(|it| it.source), content, ..OpenOptions::default() };
     let joined = Participant::join_as(&links.registry, &name, options).await;
     let mut source = joined.map_err(|error| not_joined(error, report))?;
     let session = Arc::clone(&source.session);

@@ -106,6 +106,11 @@ impl Heartbeat {
 fn ordered(told: &pb::MoveOrder) -> Option<Report> {
     let (source, destination) = (told.source.parse().ok()?, told.destination.parse().ok()?);
     let identity = Identity::new(0, told.source_identity)?;
-    let order = Order { copy: told.copy_id, attempt: told.attempt, source: identity };
+    let order = Order {
+        copy: told.copy_id,
+        attempt: told.attempt,
+        source: identity,
+        awaits_encryption: told.awaits_encryption,
+    };
     Some(Report { order: Some(order), ..Report::new(source, destination, told.bytes_per_second) })
 }

@@ -21,6 +21,7 @@ pub(crate) use handover::{Held, HeldSession, Reserved};
 use spline_types::VolumeName;
 use spline_types::lock::Mutex;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -277,6 +278,7 @@ impl Registry {
             if !open.is_over() && !too_narrow {
                 ensure_may_join(name, open.engine.as_ref(), &options)?;
                 ensure_no_nvme_export(open, &options, caller.access)?;
+                ensure_no_plain_writes(open, &options, caller.access)?;
                 ensure_content(name, open.engine.as_ref(), options.content).await?;
                 // An export that has only waited so far has no claim against another writer.
                 one_writer(
@@ -332,6 +334,7 @@ impl Registry {
         }
 
         let opened = self.opened(name, engine);
+        opened.awaits_encryption.store(content == Content::AwaitsEncryption, Ordering::Release);
         opened.engine.serve();
         let membership = opened.join(caller);
         *session = Some(opened);
@@ -547,7 +550,7 @@ pub(crate) async fn ensure_content(
     content.ensure_not_moved(traits.identity, &record)?;
 
     match (content, &mut record.origin) {
-        (Content::Valid, _) | (Content::Served, None) => {
+        (Content::Valid | Content::AwaitsEncryption, _) | (Content::Served, None) => {
             record.ensure_valid(name).map_err(OpenError::NotFound)
         }
         (Content::Incomplete | Content::Stale, _) => Ok(()),
@@ -645,6 +648,24 @@ fn ensure_no_nvme_export(
         return Err(OpenError::Held(format!(
             "the volume is exported over NVMe; when no host needs it, run spline nvme rm {0} \
              first: volume={0}",
+            open.name
+        )));
+    }
+    Ok(())
+}
+
+/// Lets a new link wait that would write through the session of the move that encrypts the volume.
+/// The metadata server, which keeps all other guests out, is not asked about such a link.
+fn ensure_no_plain_writes(
+    open: &Session,
+    options: &OpenOptions,
+    access: Access,
+) -> Result<(), OpenError> {
+    let is_new_guest = options.resumes.is_none() && options.content != Content::AwaitsEncryption;
+    if is_new_guest && access.writes && open.awaits_encryption.load(Ordering::Acquire) {
+        return Err(OpenError::Unavailable(format!(
+            "the volume is being encrypted with its tenant's key, and can be used afterwards: \
+             volume={}",
             open.name
         )));
     }

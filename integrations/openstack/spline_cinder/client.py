@@ -8,6 +8,7 @@ from urllib.parse import quote, urlencode
 from .transport import PAUSE_SECONDS, ApiError, Transport, unless_gone
 
 ROLLBACK_SECONDS = 600
+ENCRYPTION_SECONDS = 6 * 3600
 
 Labels = Mapping[str, str | None]
 
@@ -34,6 +35,7 @@ class VolumeInfo(TypedDict):
     labels: dict[str, str]
     moved_to: str
     moving_from: str
+    moving: object
     session: object
     rollback: object
 
@@ -96,7 +98,15 @@ class Client:
 
     def create(self, name: str, size: int, pool: str, source: str | None, labels: Labels) -> None:
         body = {"size_bytes": size, "pool": pool, "source": source, "labels": labels}
-        self._call("PUT", _path("volumes", name), body)
+        volume: VolumeInfo = self._call("PUT", _path("volumes", name), body)
+
+        # A tenant with a key gets an encrypted copy of a plain source, by a move.
+        deadline = time.monotonic() + ENCRYPTION_SECONDS
+        while source and volume["moving"]:
+            if time.monotonic() > deadline:
+                raise ApiError("timeout", f"the encrypted copy is not finished: name={name}")
+            time.sleep(PAUSE_SECONDS)
+            volume = self._call("GET", _path("volumes", name))
 
     def change(self, name: str, change: Change) -> None:
         self._call("PATCH", _path("volumes", name), change)

@@ -3,17 +3,19 @@
 //!
 //! Called by each `main.rs` with the registry that its parts have filled. Must not know any metric.
 //! Invariants: `bounded` (the size of a request, and the time for a request and its answer, are
-//! limited). A scraper that hangs delays only other scrapers.
+//! limited). A scraper that hangs delays only other scrapers. Beyond loopback, the series that name
+//! volumes or tenants need a token.
 
 mod declaration;
 pub mod http;
+mod names;
 
 pub use crate::declare_metrics;
 use anyhow::Context;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets_range};
 use prometheus_client::registry::Registry;
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,7 +84,20 @@ fn listen_in_advance(address: SocketAddr) -> io::Result<TcpListener> {
 /// # Errors
 /// If no thread can be started.
 pub fn serve_on(listener: TcpListener, registry: Registry) -> io::Result<Endpoint> {
-    serve_with_targets(listener, registry, None)
+    spawn(listener, registry, None, None)
+}
+
+/// Like [`serve_on`], and shows names also to the scrapers that `admits` accepts. That is asked
+/// with the address and the token of a scraper, if the page has names.
+///
+/// # Errors
+/// If no thread can be started.
+pub fn serve_to_scrapers(
+    listener: TcpListener,
+    registry: Registry,
+    admits: impl Fn(IpAddr, Option<&str>) -> bool + Send + 'static,
+) -> io::Result<Endpoint> {
+    spawn(listener, registry, None, Some(Box::new(admits)))
 }
 
 /// Like [`serve_on`], and serves `/targets` too.
@@ -94,6 +109,16 @@ pub fn serve_with_targets(
     registry: Registry,
     targets: Option<Box<http::Targets>>,
 ) -> io::Result<Endpoint> {
+    spawn(listener, registry, targets, None)
+}
+
+fn spawn(
+    listener: TcpListener,
+    registry: Registry,
+    targets: Option<Box<http::Targets>>,
+    admits: Option<Box<names::Admission>>,
+) -> io::Result<Endpoint> {
+    let readers = names::Readers::new(admits);
     let (address, socket) = (listener.local_addr()?, listener.try_clone()?.into());
     let stopping = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&stopping);
@@ -106,7 +131,10 @@ pub fn serve_with_targets(
             }
             match accepted {
                 // A scraper that disconnects early harms nobody.
-                Ok(stream) => drop(http::answer_with(stream, &registry, targets.as_deref())),
+                Ok((stream, from)) => {
+                    let shown = |page, token: Option<&str>| readers.shown(page, from, token);
+                    drop(http::answer(stream, &registry, targets.as_deref(), shown));
+                }
                 Err(e) => {
                     tracing::warn!(error = %e, "metrics endpoint could not accept a connection");
                     // Most likely there are no descriptors left. Do not spin until some are free
@@ -119,11 +147,11 @@ pub fn serve_with_targets(
     Ok(Endpoint { address, socket, stopping, thread: Some(thread) })
 }
 
-fn accept(listener: &TcpListener) -> io::Result<TcpStream> {
-    let (stream, _) = listener.accept()?;
+fn accept(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
+    let (stream, from) = listener.accept()?;
     stream.set_read_timeout(Some(SCRAPE_TIMEOUT))?;
     stream.set_write_timeout(Some(SCRAPE_TIMEOUT))?;
-    Ok(stream)
+    Ok((stream, from.ip().to_canonical()))
 }
 
 /// An empty latency histogram, in seconds, with the buckets that all of Spline uses: 10 µs to 10 s.

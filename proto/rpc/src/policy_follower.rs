@@ -13,7 +13,7 @@ use crate::metadata_leader::{Call, Failure, Leader, Repeat};
 use futures_util::future::BoxFuture;
 use spline_carrier::{Carrier, choice};
 use spline_trust::{Credentials, Policy, Role, Trust, TrustError};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
@@ -193,10 +193,10 @@ impl<'a> PolicyFollower<'a> {
             self.answering.as_ref().is_none_or(|cluster| cluster.as_str() == policy.cluster)
         });
 
-        let plain = (self.trust.spoke_plain().into_iter()).map(|(address, ago)| pb::PlainSpeaker {
+        let sighting = |(address, ago): (IpAddr, Duration)| pb::PlainSpeaker {
             address: address.to_string(),
             seconds_ago: ago.as_secs(),
-        });
+        };
         let old = self.trust.showed_old().into_iter().map(|(key, ago)| pb::OldCertificate {
             host: key.host.to_string(),
             generation: key.generation.get(),
@@ -220,7 +220,8 @@ impl<'a> PolicyFollower<'a> {
             issuer: own.map(|own| own.issuer().to_string()).unwrap_or_default(),
             authorities: self.trust.authorities().iter().map(ToString::to_string).collect(),
             revision: policy.as_ref().map_or(0, |policy| policy.revision),
-            plain: plain.collect(),
+            plain: self.trust.spoke_plain().into_iter().map(sighting).collect(),
+            scrapers: self.trust.scraped_without_token().into_iter().map(sighting).collect(),
             old: old.collect(),
             policy: policy
                 .filter(|_| self.sends_policy)

@@ -54,6 +54,7 @@ impl Scope {
 impl Grant {
     pub(crate) fn authorize(&self, right: &Right) -> Result<(), Status> {
         let remedy = match (right.role, self.role) {
+            (_, TokenRole::Scraper) => "it is only for the pages of metrics".to_owned(),
             (_, TokenRole::Signer) if right.is_for_signers => return Ok(()),
             (_, TokenRole::Signer) => format!("it is only for the hosts in {}", self.scope.prefix),
             (Role::Reader | Role::Admin, _)
@@ -122,6 +123,13 @@ mod tests {
         let grant = Grant { user: "token:a".into(), role, scope };
         let allowed = RIGHTS.iter().filter(|right| grant.authorize(right).is_ok());
         allowed.map(|right| right.call.trim_start_matches("spline.mds.v1.")).collect()
+    }
+
+    #[test]
+    fn a_scraper_has_no_call() {
+        let grant =
+            Grant { user: "token:a".into(), role: TokenRole::Scraper, scope: Scope::default() };
+        assert!(RIGHTS.iter().all(|right| grant.authorize(right).is_err()));
     }
 
     #[test]

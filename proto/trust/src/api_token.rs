@@ -77,6 +77,8 @@ pub enum TokenRole {
     Admin,
     /// Only list, add and remove the hosts of its prefix, with the role `gateway` alone.
     Signer,
+    /// Only read the series of metrics that name volumes and tenants. Not before level 8.
+    Scraper,
 }
 
 impl TokenRole {
@@ -87,6 +89,7 @@ impl TokenRole {
             Self::Operator => "operator",
             Self::Admin => "admin",
             Self::Signer => "signer",
+            Self::Scraper => "scraper",
         }
     }
 }
@@ -95,10 +98,12 @@ impl FromStr for TokenRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut all = [Self::Viewer, Self::Operator, Self::Admin, Self::Signer].into_iter();
+        let mut all =
+            [Self::Viewer, Self::Operator, Self::Admin, Self::Signer, Self::Scraper].into_iter();
         all.find(|role| role.as_str() == text).ok_or_else(|| {
             format!(
-                "not a role of tokens, write viewer, operator, admin or signer: value={text:.64}"
+                "not a role of tokens, write viewer, operator, admin, signer or scraper: \
+                 value={text:.64}"
             )
         })
     }

@@ -2,10 +2,12 @@
 //!
 //! Versions: 1: JSON, `{"version": 1, "policy": {…}}`; a process's file also has `"issuer"`.
 //! Unknown fields are skipped. From level 4 on the policy also has `"workers"`, and from
-//! level 5 on it may have `"lowest_unlisted"`, and from level 6 on `"tenants"`.
+//! level 5 on it may have `"lowest_unlisted"`, from level 6 on `"tenants"`, and from level 8 on
+//! `"scrapers"`.
 
 use crate::{
-    Certificate, Fingerprint, Generation, Host, HostName, Network, Tenant, TenantTerms, TrustError,
+    Certificate, Fingerprint, Generation, Host, HostName, Network, Tenant, TenantTerms, TokenHash,
+    TrustError,
 };
 use serde::{Deserialize, Serialize};
 use spline_types::TenantId;
@@ -57,6 +59,9 @@ pub struct Policy {
     /// The tenants, by number. None before level 6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<TenantTerms>,
+    /// The tokens to which pages of metrics show names. None before level 8.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub scrapers: BTreeSet<TokenHash>,
 }
 
 #[derive(Serialize, Deserialize)]

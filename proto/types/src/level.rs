@@ -81,6 +81,10 @@ impl Level {
     pub const SEALED_CATALOGUES: Self = Self::SEEDED_CHECKSUMS;
     /// Restored metadata keeps its trash, and takes no volume that it finds for plain.
     pub const NEWEST_RESTORES: Self = Self::SEEDED_CHECKSUMS;
+    /// The plain volumes of a tenant with a key are encrypted before a guest opens them.
+    pub const TENANT_ENCRYPTION: Self = Self::SEEDED_CHECKSUMS;
+    /// Tokens may have the role `scraper`.
+    pub const SCRAPER_TOKENS: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.
     const OWN: Self = Self::SEEDED_CHECKSUMS;
 

@@ -3,6 +3,7 @@
 use super::backup_id;
 use super::list::is_sound;
 use crate::commands::task::{self, WaitFlags};
+use crate::commands::volume::named_move::until_encrypted;
 use crate::flags::attributes::AttributeFlags;
 use crate::flags::{KeyDirFlag, value};
 use crate::transfer::{self, Cluster};
@@ -119,6 +120,7 @@ pub(super) async fn run(
         .restore_backup(id, store.clone(), name, *lazy, *size, &args.attributes.get())
         .await?;
     warn_of_store(&restored, id, output);
+    restored.volume = until_encrypted(client, name, restored.volume, *progress, output).await?;
     let waiting = WaitFlags { no_wait: !wait, progress: *progress };
     if let Some(task) = restored.task {
         task::ensure_succeeded(&waiting.follow(client, client.task(task).await?, output).await?)?;

@@ -4,6 +4,7 @@
 use super::list;
 use super::restore::{RestoreFlags, warn_of_store};
 use crate::commands::task::{self, WaitFlags};
+use crate::commands::volume::named_move::until_encrypted;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::{Output, WrongUsage, since_date, table, unix_ms};
 use anyhow::{bail, ensure};
@@ -81,7 +82,10 @@ pub(super) async fn run(
         let follow = async {
             let name =
                 crate::flags::value::new_volume(&entry.volume).map_err(anyhow::Error::msg)?;
-            let volume = client.get(&name).await?;
+            let mut volume = client.get(&name).await?;
+            if args.wait {
+                volume = until_encrypted(client, &name, volume, args.progress, output).await?;
+            }
             crate::commands::fs::follow_restore(client, &volume, waiting, output).await
         };
         let followed: anyhow::Result<()> = follow.await;

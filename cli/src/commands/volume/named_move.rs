@@ -122,6 +122,26 @@ impl NamedMove<'_> {
     }
 }
 
+/// Waits for the encrypted copy that a tenant with a key gets in place of a plain clone or restore.
+/// Returns any other volume as it is.
+pub(crate) async fn until_encrypted(
+    client: &MdsClient,
+    name: &VolumeName,
+    volume: Volume,
+    flags: ProgressFlags,
+    output: Output,
+) -> anyhow::Result<Volume> {
+    let Some(running) = volume.encryption() else { return Ok(volume) };
+
+    let named = NamedMove { client: client.clone(), name, output };
+    let mut progress = Progress::new(format!("encrypting {name}"), Unit::Bytes, flags, output);
+    let followed = named.follow(running.copy_id, &mut progress);
+    let ended = Interrupt::catch()?.or(followed).await.context("interrupted").flatten();
+    ended.with_context(|| {
+        format!("{name} can be used once it is encrypted, which goes on unless you delete it")
+    })
+}
+
 /// How far a move is, in words.
 pub(super) fn progress(volume: &Volume, running: &RunningMove) -> String {
     let detail = match &running.state {

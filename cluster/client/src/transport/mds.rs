@@ -174,6 +174,7 @@ impl Mds {
             moved_by,
             assignment,
             receives,
+            encrypts,
         } = options;
         let (history, revision) = self.newest_revision.newest(self.pin.id().as_ref());
         pb::OpenSessionRequest {
@@ -192,6 +193,7 @@ impl Mds {
             moved_by: moved_by.map(|id| id.0),
             assignment: assignment.map(AssignmentId::get),
             receives,
+            encrypts,
         }
     }
 

@@ -115,6 +115,8 @@ kinds! {
     TrashPurged = "trash_purged", Warning, "no trash has been purged early for a day";
     TenantFull = "tenant_full", Warning, "no tenant stores all that it may";
     TenantFound = "tenant_found", Warning, "all tenants have their settings";
+    TenantPlain = "tenant_plain", Warning, "no tenant with a key has plain volumes";
+    ScraperWithoutToken = "scraper_without_token", Warning, "no scraper lacks a token";
     FalseNumbers = "false_numbers", Warning, "no volume has numbers that can not be true";
     NoPool = "no_pool", Warning, "every disk has a pool";
     OutsidePool = "outside_pool", Warning, "all replicas lie in their pools";

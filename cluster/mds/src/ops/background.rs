@@ -18,6 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 /// Tidies whenever this server leads, until the task is aborted.
 pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
+    let mut encryptions = crate::ops::encryption::Attempts::default();
     loop {
         tokio::time::sleep(crate::ops::TICK).await;
         count_time(&leaderships);
@@ -25,6 +26,7 @@ pub(crate) async fn keep_tidy(leaderships: Arc<Leaderships>) {
             Ok(leadership) => {
                 leaderships.clock.note_led(TICK);
                 crate::ops::moves::tidy(&leadership).await;
+                encryptions.order_due(&leadership).await;
                 crate::ops::mirrors::space::tidy(&leadership).await;
                 leadership.trash.tidy().await;
                 leadership.snapshots.tidy().await

@@ -11,6 +11,7 @@ use spline_metadata::command::Command;
 use spline_metadata::command::moves::MoveCommand;
 use spline_metadata::moves::NamedMove;
 use spline_metadata::record::keys::KnownKey;
+use spline_metadata::record::moves::Replacement;
 use spline_metadata::record::{Gateway, Volume};
 use spline_metadata::refusal::Refusal;
 use spline_types::{Level, VolumeId, VolumeName};
@@ -41,6 +42,8 @@ pub(crate) struct MoveOrder {
     pub source_identity: VolumeId,
     pub destination: VolumeName,
     pub rate: u64,
+    /// See [`MetaState::awaits_encryption`].
+    pub awaits_encryption: bool,
 }
 
 /// Notes what a gateway says, and waits a while for news.
@@ -70,6 +73,7 @@ pub(crate) async fn poll(context: &Context, heartbeat: Heartbeat) -> Result<Orde
             source_identity: source.identity(),
             destination: copy.name.clone(),
             rate: replacement.rate,
+            awaits_encryption: state.awaits_encryption(source),
         };
         let moves = moves_for(context, state, &gateway).into_iter().map(order).collect();
         let keys = match tenant.is_operator() {
@@ -117,8 +121,17 @@ pub(crate) fn mover(
     if context.waiters().of(named.source, now).next().is_some() {
         return Err("its guest is being migrated".to_owned());
     }
+    // No new guest opens such a volume, so a gateway that has died had it only for the move.
+    let awaits_encryption = state.awaits_encryption(named.source);
+    if awaits_encryption && named.replacement.closed_at.is_some() {
+        let closed_at = Some(named.source.epoch.get());
+        let replacement = &Replacement { closed_at, ..named.replacement.clone() };
+        let named = NamedMove { source: named.source, copy: named.copy, replacement };
+        return context.gateways().mover(named, now).map(|it| it.gateway.clone());
+    }
     // A portal must be able to open the volume at any time.
-    if state.nvme().get(named.source.id).is_some() && named.source.session.is_none() {
+    let has_export = state.nvme().get(named.source.id).is_some();
+    if has_export && named.source.session.is_none() && !awaits_encryption {
         return Err("no portal serves its NVMe export".to_owned());
     }
     context.gateways().mover(named, now).map(|it| it.gateway.clone())
@@ -148,6 +161,33 @@ fn failures(context: &Context, state: &MetaState, gateway: &Gateway) -> Vec<Move
         })
     };
     own.into_iter().filter_map(failure).collect()
+}
+
+/// Cancels the encryption of a volume that is to be deleted, unless a guest has the volume, and
+/// waits a while for its gateway to close it. Returns whether it has: a session that is left is
+/// then that of the move.
+pub(crate) async fn cancel_encryption(
+    context: &Context,
+    name: &VolumeName,
+) -> Result<bool, Refusal> {
+    let copy = |state: &MetaState| {
+        let source = state.volume_named(name).filter(|it| state.awaits_encryption(it))?;
+        let named = state.move_of(source.id)?;
+        let has_guest = named.replacement.closed_at.is_none()
+            || context.gateways().has_exports(named, Instant::now());
+        (!has_guest && !source.attributes.protected).then_some(named.copy.id)
+    };
+    let Some(copy) = context.meta_log.peek(copy) else { return Ok(false) };
+    context.meta_log.propose(Command::Moves(MoveCommand::Cancel(copy))).await?;
+    wake(context);
+
+    let start = Instant::now();
+    let is_open =
+        |state: &MetaState| state.volume_named(name).is_some_and(|it| it.session.is_some());
+    while context.meta_log.peek(is_open) && start.elapsed() < REPORT_LIMIT {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(true)
 }
 
 /// Has all gateways load a wrapping key, and refuses unless they can.

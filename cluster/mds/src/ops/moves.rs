@@ -82,11 +82,14 @@ fn first_step(
     }
     state.permit(source, Operation::MoveKeepingName)?;
 
-    let pool = asked.pool.clone().unwrap_or(state.pools().get(source.attributes.pool).name.clone());
+    let is_required = state.awaits_encryption(source);
+    let own = source.attributes.pool;
+    let usual = if is_required { usual_pool(state, &source.name, own) } else { own };
+    let pool = asked.pool.clone().unwrap_or(state.pools().get(usual).name.clone());
     let is_encrypted = source.key()?.is_some();
     let encrypt = asked.encrypt || is_encrypted || state.pools().named(&pool)?.encrypts;
     let wanted = Attributes { pool: Some(pool), labels: Vec::new(), encrypt };
-    if difference(&wanted, state, source, None).is_none() {
+    if !is_required && difference(&wanted, state, source, None).is_none() {
         return Ok(None);
     }
 
@@ -222,12 +225,16 @@ pub(crate) async fn switch(
 
     let now_ms = context.clock.read().latest_ms;
     let kept_ms = leadership.volumes.trash_time().as_millis() as u64;
+    // The trash would keep the plain text.
+    let is_plain = context
+        .meta_log
+        .peek(|state| state.volume(source.volume).is_some_and(|it| state.awaits_encryption(it)));
     let switch = Switch {
         copy: copy.volume,
         copy_epoch: copy.epoch,
         source_epoch: source.epoch,
         now_ms,
-        expires_ms: (kept_ms > 0).then(|| now_ms + kept_ms),
+        expires_ms: (kept_ms > 0 && !is_plain).then(|| now_ms + kept_ms),
     };
     context.meta_log.propose(Command::Moves(MoveCommand::Switch(switch))).await?;
     context.leases().forget(source.volume, source.epoch);

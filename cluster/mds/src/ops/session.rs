@@ -73,6 +73,8 @@ pub(crate) enum Caller {
     FollowsMove(MoveId),
     /// A portal, a move that keeps the name, or an export with `--force`.
     Owner,
+    /// The move that encrypts a plain volume of a tenant with a key.
+    Encrypts,
     /// An export that resumes this session of the volume with this identity.
     Resumes { epoch: Epoch, known: Option<VolumeId> },
     /// An operator who has a move forgotten.
@@ -270,6 +272,7 @@ impl Sessions {
                     let is_in_doubt = state.move_in_doubt(volume).is_some();
                     if is_in_doubt { Ok(()) } else { state.permit(volume, Operation::Open) }
                 }
+                Caller::Encrypts => state.permit(volume, Operation::OpenToEncrypt),
                 Caller::Owner => state.permit(volume, Operation::OpenAsOwner),
                 Caller::NewExport | Caller::FollowsMove(_) => state.permit(volume, Operation::Open),
             }

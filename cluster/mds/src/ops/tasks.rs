@@ -104,6 +104,13 @@ impl Tasks {
     }
 
     async fn start_flatten(&self, volume: &Volume) -> Result<Option<RowId>, Refusal> {
+        if self.context.meta_log.peek(|state| state.awaits_encryption(volume)) {
+            return Err(Refusal::precondition(format!(
+                "a flatten would store plain text, and the tenant has a key; the volume's encrypted \
+                 copy needs no flatten, see spline volume info {0}: name={0}",
+                volume.name
+            )));
+        }
         if volume.lineage.layered {
             self.add(TaskCommand::Start(Work::Flatten(volume.id))).await.map(Some)
         } else {

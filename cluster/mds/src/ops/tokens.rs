@@ -11,7 +11,7 @@ use spline_metadata::command::tokens::TokenCommand;
 use spline_metadata::record::tokens::{Purpose, Token};
 use spline_metadata::refusal::Refusal;
 use spline_trust::{HostName, TokenHash, TokenRole};
-use spline_types::{TenantId, TenantName};
+use spline_types::{Level, TenantId, TenantName};
 use std::time::Duration;
 
 const NAME_BYTES_MAX: usize = 64;
@@ -52,6 +52,15 @@ pub(crate) async fn add(
     let (tenant, prefix) = context.meta_log.peek(|state| scope(state, role, prefix, tenant))?;
     match role {
         TokenRole::Signer => ensure_host_prefix(&prefix)?,
+        TokenRole::Scraper if valid.is_some() || !prefix.is_empty() => {
+            return Err(Refusal::invalid(
+                "a scraper sees all names until it is removed; leave out --prefix and --valid",
+            ));
+        }
+        TokenRole::Scraper => {
+            let has_level = |it: &MetaState| it.require_level(Level::SCRAPER_TOKENS, "a scraper");
+            context.meta_log.read(has_level).await??;
+        }
         _ if prefix.is_empty() => {}
         TokenRole::Operator => check_prefix(&prefix)?,
         TokenRole::Viewer if !tenant.is_operator() => check_prefix(&prefix)?,
@@ -84,9 +93,10 @@ fn scope(
     let own = match role {
         TokenRole::Viewer | TokenRole::Operator => name.volume_prefix(),
         TokenRole::Signer => name.host_prefix(),
-        TokenRole::Admin => {
+        TokenRole::Admin | TokenRole::Scraper => {
             return Err(Refusal::invalid(format!(
-                "the token of a tenant is a viewer, an operator or a signer, not an admin: tenant={name}"
+                "the token of a tenant is a viewer, an operator or a signer, not an admin or a \
+                 scraper: tenant={name}"
             )));
         }
     };

@@ -111,11 +111,13 @@ pub(crate) fn attributes_of_empty(
 pub(crate) fn attributes_of_copy(
     asked: &volume_spec::Attributes,
     state: &MetaState,
+    name: &VolumeName,
     usual: PoolId,
     kind: VolumeKind,
     key: Option<&WrappedKey>,
 ) -> Result<Attributes, Refusal> {
-    if asked.encrypt && key.is_none() {
+    let is_encrypted_later = state.requires_encryption(state.tenants().id_for(name.as_str()));
+    if asked.encrypt && key.is_none() && !is_encrypted_later {
         return Err(Refusal::precondition(
             "the source is plain, and its clones and restores are too; make a plain one, and \
              encrypt that with spline volume move --encrypt",
@@ -146,7 +148,7 @@ pub(crate) fn difference(
         limits: volume.limits,
         pool: state.pools().get(volume.attributes.pool).name.as_str(),
         labels: &volume.attributes.labels,
-        is_encrypted: volume.attributes.encryption.key().is_some(),
+        is_encrypted: state.is_encrypted_for_guests(volume),
     })
 }
 
@@ -508,6 +510,7 @@ impl Volumes {
     ) -> Result<Option<u64>, Refusal> {
         self.context.may_decide().await?;
         file_systems::await_closed(&self.context, |state| state.volume_named(name)).await;
+        let force = crate::ops::gateways::cancel_encryption(&self.context, name).await? || force;
         let info = self.get(name).await?;
         self.permit(&info, Operation::Delete, force)?;
 

@@ -115,7 +115,8 @@ async fn restore(
         .tasks
         .restore(&asked.store, &asked.id, &name, size, asked.lazy, &attributes)
         .await?;
-    let volume = Some(super::volumes::volume(&leadership.volumes.get(&name).await?));
+    let restored = crate::ops::encryption::begin(leadership, &name, !existed).await?;
+    let volume = Some(super::volumes::volume(&restored));
     Ok(pb::RestoreBackupReply {
         volume,
         task: shown_if_any(leadership, task).await?,

@@ -84,5 +84,6 @@ fn order(order: MoveOrder) -> pb::MoveOrder {
         source_identity: order.source_identity.get(),
         destination: order.destination.to_string(),
         bytes_per_second: order.rate,
+        awaits_encryption: order.awaits_encryption,
     }
 }

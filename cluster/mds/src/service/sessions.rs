@@ -190,6 +190,7 @@ impl Opener {
         let caller = match (asked.resumed_epoch, asked.moved_by) {
             _ if asked.ignores_redirect => Caller::Forgets,
             (Some(epoch), _) => Caller::Resumes { epoch: Epoch::new(epoch), known },
+            (None, _) if asked.encrypts => Caller::Encrypts,
             (None, Some(id)) => Caller::FollowsMove(MoveId(id)),
             // A plain export learns the identity only from its first session.
             (None, None) if asked.known_id.is_some() || asked.force => Caller::Owner,

@@ -105,8 +105,9 @@ async fn create_clone(
     let size = Some(asked.size_bytes).filter(|size| *size > 0);
     let attributes = attributes(&asked.pool, &asked.labels, asked.encrypt)?;
     let source = source_name(leadership, &asked.source)?;
-    let (clone, existed) =
-        leadership.snapshots.create_clone(&source, &name(&asked.name)?, size, &attributes).await?;
+    let name = name(&asked.name)?;
+    let existed = leadership.snapshots.create_clone(&source, &name, size, &attributes).await?;
+    let clone = crate::ops::encryption::begin(leadership, &name, !existed).await?;
     Ok(pb::CreateCloneReply { volume: Some(volume(&clone)), existed })
 }
 

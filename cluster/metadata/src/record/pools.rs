@@ -124,6 +124,9 @@ pub struct Attributes {
     /// It is not coded, whatever its pool says. Not before level 7.
     #[serde(skip_serializing_if = "Not::not")]
     pub stays_replicated: bool,
+    /// The source of the plain clone that this encrypted copy has replaced. Not before level 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copied_from: Option<Box<super::snapshots::Source>>,
 }
 
 /// How a volume has come into the trash.

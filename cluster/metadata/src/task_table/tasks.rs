@@ -239,7 +239,8 @@ impl MetaState {
 
     /// Has a new clone flattened if its chain is long.
     pub(crate) fn flatten_if_deep(&mut self, id: VolumeId, now_ms: u64) {
-        if self.volume(id).is_some_and(|clone| self.layers(clone).count() >= LAYERS_FLATTENED) {
+        let clone = self.volume(id).filter(|clone| !self.awaits_encryption(clone));
+        if clone.is_some_and(|clone| self.layers(clone).count() >= LAYERS_FLATTENED) {
             self.add_task(Work::Flatten(id), now_ms);
         }
     }

@@ -255,3 +255,11 @@ fn a_restore_takes_sizes_of_a_tenant_up_to_a_sum() {
     assert!(!state.believes_size(second, HALF + 1));
     assert!(state.restored().is_some_and(|it| it.distrusted.contains(&second)));
 }
+
+#[test]
+fn the_source_of_an_encrypted_copy_and_a_scraper_have_golden_bytes() {
+    let copied_from = Some(Box::new(Source::Backup("b".into())));
+    let attributes = Attributes { copied_from, ..Attributes::default() };
+    assert_eq!(json!(attributes), json!({"copied_from": {"backup": "b"}}));
+    assert_eq!(json!(spline_trust::TokenRole::Scraper), "scraper");
+}

@@ -108,3 +108,6 @@ config:
 
 # Serve the driver's metrics at ports 9760 to 9762. Data and storage pods use the node's network.
 metrics: false
+# A Secret whose key `token` has the output of `spline token add NAME --role scraper`. With it, gateways and metadata servers serve
+# their metrics at ports 9710 and 9701, and PodMonitors scrape them. Needs the Prometheus Operator.
+scraperSecret: ""

@@ -2,7 +2,7 @@
 //! connection.
 //!
 //! Called by the endpoint's thread. The request is untrusted: its size is limited, and only its
-//! first line is parsed. Must not know sockets.
+//! first line and its token are parsed. Must not know sockets.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
@@ -15,23 +15,16 @@ const HEAD_BYTES_MAX: usize = 8 << 10;
 /// once.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Reads one request and answers it.
-///
-/// # Errors
-/// Those of the stream, including time-outs.
-pub fn answer(stream: impl Read + Write, registry: &Registry) -> io::Result<()> {
-    answer_with(stream, registry, None)
-}
-
 /// Returns the JSON of `/targets`, from which Prometheus discovers targets; `None` if it is
 /// unknown.
 pub type Targets = dyn Fn() -> Option<String> + Send;
 
-/// As [`answer`], and serves `/targets` too.
-pub(super) fn answer_with(
+/// Reads one request and answers it. `shown` returns what a bearer token may see of the page.
+pub(super) fn answer(
     mut stream: impl Read + Write,
     registry: &Registry,
     targets: Option<&Targets>,
+    shown: impl FnOnce(String, Option<&str>) -> String,
 ) -> io::Result<()> {
     let head = read_head(&mut stream)?;
     let refusal = |status| (status, "text/plain; charset=utf-8", format!("{status}\n"));
@@ -43,6 +36,7 @@ pub(super) fn answer_with(
         (Ok(b"/metrics"), _) => {
             let mut body = String::new();
             encode(&mut body, registry).map_err(io::Error::other)?;
+            let body = shown(body, bearer_token(&head));
             ("200 OK", "application/openmetrics-text; version=1.0.0; charset=utf-8", body)
         }
         (Ok(_), _) => refusal("404 Not Found"),
@@ -98,6 +92,14 @@ fn path_of(head: &[u8]) -> Result<&[u8], &'static str> {
     }
 }
 
+/// The token in the header `Authorization` (RFC 6750).
+fn bearer_token(head: &[u8]) -> Option<&str> {
+    let mut headers = str::from_utf8(head).ok()?.lines().filter_map(|line| line.split_once(':'));
+    let (_, value) = headers.find(|(name, _)| name.eq_ignore_ascii_case("authorization"))?;
+    let (scheme, token) = value.trim().split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,10 +115,16 @@ mod tests {
         assert_eq!(path_of(&[b'a'; HEAD_BYTES_MAX]), Err("431 Request Header Fields Too Large"));
     }
 
+    #[test]
+    fn only_a_bearer_has_a_token() {
+        assert_eq!(bearer_token(b"GET / HTTP/1.1\r\nauthorization: Bearer a\r\n\r\n"), Some("a"));
+        assert_eq!(bearer_token(b"GET / HTTP/1.1\r\nAuthorization: Basic a\r\n\r\n"), None);
+    }
+
     proptest! {
         #[test]
         fn no_head_panics(head in proptest::collection::vec(any::<u8>(), 0..600)) {
-            let _ = path_of(&head);
+            let _ = (path_of(&head), bearer_token(&head));
         }
     }
 }

@@ -79,6 +79,10 @@ fn a_policy_of_version_1_keeps_its_bytes() {
     let golden = golden.replace(":5}", terms);
     assert_golden(&policy, &golden);
 
+    let hash = "ab".repeat(32);
+    let policy = Policy { scrapers: [hash.parse().unwrap()].into(), ..policy };
+    assert_golden(&policy, &golden.replace(":7}]}", &format!(r#":7}}],"scrapers":["{hash}"]}}"#)));
+
     says(Policy::decode(br#"{"version":2,"policy":[]}"#), "version=2");
 }
 

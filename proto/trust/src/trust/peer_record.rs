@@ -6,7 +6,7 @@
 use crate::certificate::VerifiedHost;
 use crate::connection_rules::Basis;
 use crate::recent_set::RecentSet;
-use crate::{Generation, HostName, RateLimit, Refusal, Trust};
+use crate::{ApiToken, Generation, HostName, RateLimit, Refusal, Trust};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -38,6 +38,7 @@ pub(super) struct PeerRecord {
     plain: Mutex<RecentSet<IpAddr>>,
     certified: Mutex<RecentSet<IpAddr>>,
     old: Mutex<RecentSet<OldKey>>,
+    scrapers: Mutex<RecentSet<IpAddr>>,
 }
 
 impl Trust {
@@ -74,6 +75,23 @@ impl Trust {
     /// Revoked keys that were used in a handshake in the last ten minutes, and how long ago.
     pub fn showed_old(&self) -> Vec<(OldKey, Duration)> {
         self.0.record.old.lock().list(Instant::now())
+    }
+
+    /// Whether the policy lists the token of a scraper. If not, its address is remembered.
+    pub fn admit_scraper(&self, address: IpAddr, token: Option<&str>) -> bool {
+        let token = token.and_then(|text| text.parse::<ApiToken>().ok());
+        let is_listed = token
+            .zip(self.policy())
+            .is_some_and(|(token, policy)| policy.scrapers.contains(&token.hash()));
+        if !is_listed {
+            self.0.record.scrapers.lock().note(address, Instant::now());
+        }
+        is_listed
+    }
+
+    /// Scrapers that had no valid token in the last ten minutes, and how long ago.
+    pub fn scraped_without_token(&self) -> Vec<(IpAddr, Duration)> {
+        self.0.record.scrapers.lock().list(Instant::now())
     }
 
     pub(crate) fn refuse_saying(&self, refusal: Refusal, address: SocketAddr, error: &dyn Display) {

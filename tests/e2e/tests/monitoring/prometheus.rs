@@ -32,6 +32,7 @@ impl Prometheus {
             .replace("url: http://host1:9750/targets", "files: [targets.json]")
             .replace(r#"["host1:9711"]"#, &format!("{:?}", targets.get(NEBD).context(NEBD)?));
         std::fs::write(dir.join("prometheus.yml"), config)?;
+        std::fs::write(dir.join("spline.token"), "loopback needs none")?;
         std::fs::write(dir.join("alerts.yml"), read("alerts.yml")?)?;
         let address = ports::free(1)?[0];
         let arguments = [

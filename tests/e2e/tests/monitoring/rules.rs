@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 
 #[test]
 fn promtool_accepts_the_example_and_the_rules_pass_their_tests() -> anyhow::Result<()> {
-    Tool::new("promtool").args(["check", "config", "prometheus.yml"]).within(&dir()).run()?;
+    // The file with the token is the user's.
+    let check = ["check", "config", "--syntax-only", "prometheus.yml"];
+    Tool::new("promtool").args(check).within(&dir()).run()?;
+    Tool::new("promtool").args(["check", "rules", "alerts.yml"]).within(&dir()).run()?;
     Tool::new("promtool").args(["test", "rules", "alerts.test.yml"]).within(&dir()).run().map(drop)
 }
 

@@ -7,4 +7,5 @@ mod nbd_tls;
 mod nebd_confinement;
 mod porter;
 mod system;
+mod tenant_keys;
 mod tenants;

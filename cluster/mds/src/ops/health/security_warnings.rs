@@ -6,11 +6,13 @@ use crate::condition::Kind;
 use crate::condition::{Condition, named};
 use crate::ops::soft_state::host_reports::outward;
 use crate::ops::trust_plan::View;
+use spline_types::Level;
 use std::time::Duration;
 
 impl Condition {
     /// Adds the warnings of hosts.
     pub(crate) fn warn_of_hosts(&mut self, view: &View, now_ms: u64) {
+        self.warn_of_scrapers(view);
         let own = &view.reports.own;
         // No other host can reach such a cluster.
         if own.host.is_none() && own.address.is_none_or(|address| address.ip().is_loopback()) {
@@ -22,6 +24,22 @@ impl Condition {
         self.warn_of_certificates(view);
         self.warn_of_authority(view);
         self.warn_of_worker_addresses(view);
+    }
+
+    fn warn_of_scrapers(&mut self, view: &View) {
+        if view.reports.scrapers.is_empty() {
+            return;
+        }
+
+        let has_level = view.state.level() >= Level::SCRAPER_TOKENS;
+        let first = if has_level { "" } else { "finish the upgrade, " };
+        let text = format!(
+            "metrics were read without a valid token from {} in the last 10 minutes, so the series \
+             of volumes and tenants were left out, and their alerts cannot fire: {first}run spline \
+             token add NAME --role scraper, and give Prometheus that token in authorization",
+            named(&Vec::from_iter(view.reports.scrapers.keys().copied()))
+        );
+        self.warn_about(Kind::ScraperWithoutToken, String::new(), text);
     }
 
     fn warn_of_worker_addresses(&mut self, view: &View) {

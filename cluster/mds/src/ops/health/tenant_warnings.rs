@@ -5,6 +5,7 @@ use super::space_phrases::remedy;
 use crate::condition::Condition;
 use crate::condition::Kind;
 use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
 use spline_metadata::record::tenants::Provenance;
 use spline_scheduler::disk_space::{Holders, largest};
 use spline_scheduler::topology::Topology;
@@ -50,6 +51,13 @@ impl Condition {
             self.warn_about(Kind::TenantFound, name.to_string(), text);
         }
 
+        let plain = state.plain_despite_key();
+        let plain = plain.filter_map(|it| Some((it.name.to_string(), plain_remedy(state, it)?)));
+        for (name, remedy) in plain.take(LINES_MAX) {
+            let text = format!("{name} is plain although its tenant has a key: {remedy}");
+            self.warn_about(Kind::TenantPlain, name, text);
+        }
+
         let distrusted = state.restored().into_iter().flat_map(|it| &it.distrusted);
         for volume in distrusted.filter_map(|id| state.volume(*id)).take(LINES_MAX) {
             let text = format!(
@@ -61,6 +69,18 @@ impl Condition {
             self.warn_about(Kind::FalseNumbers, volume.name.to_string(), text);
         }
     }
+}
+
+/// What ends the plain text of a volume. `None` while a move does.
+fn plain_remedy(state: &MetaState, volume: &Volume) -> Option<String> {
+    if !volume.has_plain_content() {
+        return Some("a move has left it behind; delete it and its snapshots if unneeded".into());
+    }
+    if state.move_of(volume.id).is_some() {
+        return None;
+    }
+    let order = || format!("run spline volume move {} --encrypt", volume.name);
+    Some(state.obstacle_to_encryption(volume).unwrap_or_else(order))
 }
 
 /// What a tenant could free. Copysets do not tell what the snapshots of one volume hold.

@@ -42,6 +42,7 @@ pub(crate) fn of(state: &MetaState) -> Policy {
         workers: register.has_worker_role.then(|| workers.map(|(name, _)| name.clone()).collect()),
         lowest_unlisted: register.lowest_unlisted,
         tenants,
+        scrapers: state.scrapers().collect(),
     }
 }
 

@@ -349,7 +349,7 @@ impl Offered {
 
         let asked = Attributes { pool: site.pool.clone(), ..Default::default() };
         let pool = usual_pool(state, name, PoolId::DEFAULT);
-        let mut attributes = attributes_of_copy(&asked, state, pool, kind, key.as_ref())?;
+        let mut attributes = attributes_of_copy(&asked, state, name, pool, kind, key.as_ref())?;
         attributes.imposed_limits = self.imposed_limits;
         let (name, now_ms) = (name.clone(), unix_ms());
         Ok(NewVolume { name, size, block_size, on_unavailable, limits, attributes, now_ms })

@@ -4,8 +4,7 @@ use super::Snapshots;
 use crate::clock::unix_ms;
 use crate::ops::gateways::require_unreserved;
 use crate::ops::volume::{
-    VolumeInfo, attributes_of_copy, check_count, check_name, check_size, difference,
-    no_such_volume, usual_pool,
+    attributes_of_copy, check_count, check_name, check_size, difference, no_such_volume, usual_pool,
 };
 use futures_util::future::try_join_all;
 use spline_metadata::MetaState;
@@ -32,7 +31,7 @@ struct CloneRequest<'a> {
 }
 
 impl Snapshots {
-    /// Clones a snapshot or a volume, by default in its size and pool. Also tells whether that
+    /// Clones a snapshot or a volume, by default in its size and pool. Returns whether that
     /// clone existed.
     ///
     /// # Errors
@@ -44,7 +43,7 @@ impl Snapshots {
         name: &VolumeName,
         size: Option<u64>,
         attributes: &volume_spec::Attributes,
-    ) -> Result<(VolumeInfo, bool), Refusal> {
+    ) -> Result<bool, Refusal> {
         check_name(name)?;
         self.may_change("a clone").await?;
         require_unreserved(&self.context, name, None).await?;
@@ -61,7 +60,7 @@ impl Snapshots {
         let id =
             meta_log.peek(|state| existing(state, &asked))?.ok_or_else(|| no_such_volume(name))?;
         tracing::info!(source = %of, %name, %id, existed, "volume cloned");
-        Ok((self.volumes.get_by_id(id).await?, existed))
+        Ok(existed)
     }
 
     /// Clones hidden snapshots, each under its name.
@@ -102,7 +101,8 @@ impl Snapshots {
             let parent = &asked.parent;
             state.ensure_tenant_may_clone(parent.id, asked.name)?;
             let pool = usual_pool(state, asked.name, parent.attributes.pool);
-            attributes_of_copy(asked.attributes, state, pool, parent.kind(), parent.key()?)
+            let (kind, key) = (parent.kind(), parent.key()?);
+            attributes_of_copy(asked.attributes, state, asked.name, pool, kind, key)
         })
     }
 
@@ -181,12 +181,10 @@ fn existing(
     CloneRequest { source, name, size, attributes, .. }: &CloneRequest<'_>,
 ) -> Result<Option<VolumeId>, Refusal> {
     match state.volume_named(name) {
-        Some(volume) if volume.lineage.source.as_ref() != Some(source) => {
-            Err(Refusal::exists(format!(
-                "a volume of this name exists and is no clone of this source, choose another \
+        Some(volume) if volume.source() != Some(source) => Err(Refusal::exists(format!(
+            "a volume of this name exists and is no clone of this source, choose another \
                  name: name={name}"
-            )))
-        }
+        ))),
         Some(volume) => match difference(attributes, state, volume, *size) {
             None => Ok(Some(volume.id)),
             Some(what) => Err(Refusal::exists(format!(

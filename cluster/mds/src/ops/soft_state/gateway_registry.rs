@@ -233,7 +233,8 @@ impl GatewayRegistry {
         turn.map(|turn| able[turn as usize]).ok_or_else(none)
     }
 
-    fn has_exports(&self, named: NamedMove<'_>, now: Instant) -> bool {
+    /// Whether an export has the source of a move open.
+    pub(crate) fn has_exports(&self, named: NamedMove<'_>, now: Instant) -> bool {
         let holder = named.source.session.as_ref().and_then(|it| self.of(&it.gateway, now));
         holder.and_then(|it| it.moves.get(&named.copy.id)).is_some_and(|it| it.has_exports)
     }

@@ -90,6 +90,8 @@ pub(crate) struct Reports {
     processes: BTreeMap<(Process, Option<HostName>), (Report, Instant)>,
     /// When each address last spoke plain text.
     pub plain: BTreeMap<IpAddr, Instant>,
+    /// When each address last read metrics without a valid token.
+    pub scrapers: BTreeMap<IpAddr, Instant>,
     /// When each suspect was last seen.
     pub suspects: BTreeMap<Suspect, Instant>,
     /// Chunkservers for which another host than theirs speaks.
@@ -146,6 +148,7 @@ impl Reports {
             since: now,
             processes,
             plain,
+            scrapers: BTreeMap::new(),
             suspects,
             misplaced,
             used,
@@ -181,6 +184,11 @@ impl Reports {
         }
     }
 
+    /// Notes that a scraper had no valid token.
+    pub(crate) fn note_scraper(&mut self, address: IpAddr, at: Instant) {
+        sight(&mut self.scrapers, address, at);
+    }
+
     /// Notes a certificate that is too old, or that the cluster has not issued.
     pub(crate) fn note_suspect(&mut self, suspect: Suspect, at: Instant) {
         sight(&mut self.suspects, suspect, at);
@@ -195,6 +203,7 @@ impl Reports {
     pub(crate) fn prune(&mut self, now: Instant) {
         self.processes.retain(|_, (_, at)| now < *at + MEMORY);
         self.plain.retain(|_, at| now < *at + MEMORY);
+        self.scrapers.retain(|_, at| now < *at + MEMORY);
         self.suspects.retain(|_, at| now < *at + MEMORY);
         self.misplaced.retain(|_, at| now < *at + LIVE);
     }

@@ -14,6 +14,7 @@ use crate::ops::volume::{
 use spline_metadata::MetaState;
 use spline_metadata::command::snapshots::NewClone;
 use spline_metadata::command::tasks::TaskCommand;
+use spline_metadata::keys::Filling;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
 use spline_metadata::record::tasks::RowId;
@@ -62,8 +63,10 @@ impl Tasks {
                 let tier = tiers::of_restore(state, &backup, size.unwrap_or(backup.size), lazy)?;
                 let pool = usual_pool(state, name, PoolId::DEFAULT);
                 let attributes =
-                    attributes_of_copy(asked, state, pool, backup.kind, backup.key.as_ref());
-                attributes.map(|attributes| Attributes { tier, ..attributes })
+                    attributes_of_copy(asked, state, name, pool, backup.kind, backup.key.as_ref())?;
+                let filling = if lazy { Filling::Store } else { Filling::Layer };
+                state.may_store(name, &attributes, filling)?;
+                Ok::<_, Refusal>(Attributes { tier, ..attributes })
             })?;
             if backup.damaged_objects > 0 && !backup.unreadable && !lazy {
                 return Err(Refusal::precondition(format!(
@@ -90,7 +93,9 @@ impl Tasks {
             }
         }
 
-        let task = if lazy { None } else { self.start_flatten(&self.volume(name).await?).await? };
+        let volume = self.volume(name).await?;
+        let is_moved = self.context.meta_log.peek(|state| state.awaits_encryption(&volume));
+        let task = if lazy || is_moved { None } else { self.start_flatten(&volume).await? };
         Ok(Restored { existed, unpinned, archived, task })
     }
 
@@ -99,7 +104,7 @@ impl Tasks {
         let advice = |state: &MetaState| {
             let volume = state.volume_named(name).filter(|volume| volume.run.is_some())?;
             let is_restored =
-                matches!(&volume.lineage.source, Some(Source::Backup(source)) if source == id);
+                matches!(volume.source(), Some(Source::Backup(source)) if source == id);
             is_restored.then(|| match volume.attributes.tier {
                 // Its file server opens it at once, and a tier has only one owner.
                 Some(_) => {
@@ -131,7 +136,7 @@ impl Tasks {
         let Some((volume, is_as_asked)) = self.context.meta_log.read(look).await? else {
             return Ok(false);
         };
-        match volume.lineage.source {
+        match volume.source() {
             Some(Source::Backup(source)) if source == id && is_as_asked => Ok(true),
             _ => Err(Refusal::exists(format!(
                 "a volume of this name exists, with another source, size, pool or labels; choose another \
@@ -178,6 +183,12 @@ impl Tasks {
                 .filter(|index| u64::from(index.get()) * SEGMENT_BYTES < *size)
                 .collect();
             clone.places = self.snapshots.place(&clone.layer.segments, clone.attributes.pool)?;
+            // A flatten would store the plain text. The move that encrypts it reads the backup.
+            let is_moved = self.context.meta_log.peek(|state| {
+                clone.attributes.encryption.key().is_none()
+                    && state.requires_encryption(state.tenants().id_for(clone.name.as_str()))
+            });
+            let lazy = lazy || is_moved;
             self.log(TaskCommand::Restore { pin, clone: Box::new(clone), lazy }).await?;
 
             let layer = |state: &MetaState| state.task_table().pins.get(&pin).map(|it| it.layer);

@@ -84,6 +84,11 @@ pub(super) fn note_sightings(reports: &mut Reports, asked: &pb::FollowPolicyRequ
             reports.note_plain(address, at);
         }
     }
+    for scraper in asked.scrapers.iter().take(SIGHTINGS_MAX) {
+        if let (Ok(address), Some(at)) = (scraper.address.parse(), when(scraper.seconds_ago)) {
+            reports.note_scraper(address, at);
+        }
+    }
     for failure in asked.rdma_failures.iter().take(FAILURES_MAX) {
         if let (Ok(from), Ok(to)) = (failure.from.parse(), failure.to.parse()) {
             reports.rdma.note_failure(from, to, &failure.reason, now);

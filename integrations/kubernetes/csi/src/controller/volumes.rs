@@ -50,6 +50,9 @@ impl Volumes {
         let _busy = self.busy.enter(name.as_str())?;
         let found = self.mds.find(&name).await.map_err(of_cluster)?;
         let volume = match (found, source) {
+            (Some(volume), Some(_)) if volume.encryption().is_some() => {
+                return Err(being_encrypted(&name));
+            }
             (Some(volume), _) => ensure_same(volume, range, source, &parameters)?,
             (None, None) => self.create_empty(&name, range, least, &parameters).await?,
             (None, Some(source)) => {
@@ -64,6 +67,9 @@ impl Volumes {
                 self.mds.delete(&name, false, None, true).await.map_err(of_cluster)?;
             }
             return Err(status);
+        }
+        if source.is_some() && volume.row.encryption().is_some() {
+            return Err(being_encrypted(&name));
         }
 
         Ok(pb::Volume {
@@ -348,6 +354,11 @@ fn ensure_same(
         )));
     }
     Ok(Provisioned { row, created_here: false })
+}
+
+/// The caller repeats a call that ends with this status, and keeps the claim pending.
+fn being_encrypted(name: &VolumeName) -> Status {
+    Status::aborted(format!("the clone is being encrypted with its tenant's key: name={name}"))
 }
 
 /// Checks the capabilities, and returns the size that they need.

@@ -6,6 +6,9 @@ data:
   gateway.toml: |
     admin_listen = ""
     key_dir = "/etc/spline-keys"
+    {{- if and .Values.scraperSecret (not (contains "metrics_listen" .Values.config.gateway)) }}
+    metrics_listen = "0.0.0.0:9710"
+    {{- end }}
     {{- .Values.config.gateway | nindent 4 }}
 ---
 # The gateway and the nebds. While this pod is replaced, the volumes of its node pause.
@@ -23,7 +26,7 @@ spec:
       labels:
         {{- include "spline.selector" "data" | nindent 8 }}
       annotations:
-        checksum/config: {{ .Values.config.gateway | sha256sum | quote }}
+        checksum/config: {{ print .Values.config.gateway .Values.scraperSecret | sha256sum | quote }}
     spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       serviceAccountName: spline-data

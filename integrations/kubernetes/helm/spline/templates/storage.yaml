@@ -24,6 +24,9 @@ data:
   mds.toml: |
     replicas = {{ $storage.replicas }}
     trash_time = {{ $storage.trashTime | quote }}
+    {{- if and .Values.scraperSecret (not (contains "metrics_listen" .Values.config.mds)) }}
+    metrics_listen = "0.0.0.0:9701"
+    {{- end }}
     {{- .Values.config.mds | nindent 4 }}
   chunkserver.toml: {{ .Values.config.chunkserver | quote }}
   fileserver.toml: |
@@ -51,7 +54,7 @@ spec:
       labels:
         {{- include "spline.selector" "storage" | nindent 8 }}
       annotations:
-        checksum/config: {{ list (omit .Values.config "gateway") $storage.trashTime $storage.metadataServers | toJson | sha256sum | quote }}
+        checksum/config: {{ list (omit .Values.config "gateway") $storage.trashTime $storage.metadataServers | toJson | print .Values.scraperSecret | sha256sum | quote }}
     spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       {{- include "spline.seLinux" . | nindent 6 }}

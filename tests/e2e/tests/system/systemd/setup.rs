@@ -129,10 +129,11 @@ fn reboot_all_under_load(hosts: &mut Hosts) -> anyhow::Result<()> {
 }
 
 /// Prometheus finds each service at one address, and the metadata is copied each day.
-fn defaults_protect(host: &Host) -> anyhow::Result<()> {
+fn defaults_protect(founder: &Host, host: &Host) -> anyhow::Result<()> {
+    let token = format!("Authorization: Bearer {}", founder.sh("cat /etc/spline/metrics.token")?);
     let get = |address: &str, path: &str| {
         let line = format!("GET {path}");
-        host.network.within(|| http::send(address.parse()?, &line, &[], ""))
+        host.network.within(|| http::send(address.parse()?, &line, &[&token], ""))
     };
     let targets = wait_until("six services on each host, and the console", LIMIT, || {
         let listed = get("192.0.2.12:9750", "/targets")?.json();
@@ -146,6 +147,7 @@ fn defaults_protect(host: &Host) -> anyhow::Result<()> {
         ensure!(page.text.contains(expected), "{target}");
     }
 
+    ensure!(founder.sh("stat --format %a /etc/spline/metrics.token")? == "600\n");
     host.sh("systemctl is-active spline-mds-backup.timer && systemctl start spline-mds-backup")?;
     host.sh("test -s /var/lib/spline/mds-backups/metadata-*Z.key")?;
     ensure!(host.sh("stat --format %a /etc/spline/worker.toml")? == "600\n");
@@ -175,7 +177,7 @@ fn the_readme_makes_a_cluster_that_refuses_mistakes_and_survives_reboots() -> an
     mistakes::before_init(&hosts.all[0])?;
     follow_readme(&hosts, Interruptions::None, || mistakes::before_disks(&hosts))?;
     mistakes::afterwards(&hosts)?;
-    defaults_protect(&hosts.all[1])?;
+    defaults_protect(&hosts.all[0], &hosts.all[1])?;
     take_disks_back(&hosts)?;
     reboot_all_under_load(&mut hosts)?;
     mistakes::export_without_volume(&hosts.all[0])?;

@@ -135,6 +135,7 @@ fn sees_only_its_own(node: &Node<'_>) -> Result<()> {
 
 fn copies_data(node: &Node<'_>) -> Result<()> {
     node.spline("clone public/base@1 acme/web")?;
+    ensure!(node.spline("volume info acme/web")?["key"] == "acme");
     node.has_the_image("acme/web")?;
 
     node.spline("volume load image acme/loaded")?;

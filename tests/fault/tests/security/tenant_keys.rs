@@ -1,0 +1,119 @@
+//! A tenant with a key stores no plain text, however a volume comes to be plain.
+
+use anyhow::{Context, Result, ensure};
+use spline_fault::operator::insist;
+use spline_harness::{Cluster, Host, ensure_error, wait_until};
+use std::fs;
+use std::time::Duration;
+
+const BLOCK: [u8; 4096] = [7; 4096];
+/// Longer than the pause before a cancelled move is ordered again.
+const LIMIT: Duration = Duration::from_mins(1);
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// A cluster with a key and a tenant that does not have it yet.
+fn with_tenant(size: &str) -> Result<Cluster> {
+    let cluster = Cluster::for_moves()?;
+    insist(&cluster, &words("key add acme"))?;
+    insist(&cluster, &words(&format!("tenant add acme --size {size}")))?;
+    Ok(cluster)
+}
+
+fn create(cluster: &Cluster, name: &str) -> Result<()> {
+    let image = cluster.dir().join("image");
+    fs::write(&image, BLOCK.repeat(1024))?;
+    cluster.run(&format!("volume load {} {name}", image.display())).map(drop)
+}
+
+/// A host whose gateway has the cluster's keys.
+fn host(cluster: &Cluster) -> Result<Host> {
+    Host::of(cluster, "a", &format!("key_dir = {:?}\n", cluster.key_dir()))
+}
+
+fn becomes_encrypted(cluster: &Cluster, host: &Host, name: &str) -> Result<()> {
+    wait_until("an encrypted volume", LIMIT, || {
+        Ok((cluster.run(&format!("volume info {name}"))?["key"] == "acme").then_some(()))
+    })?;
+    let export = host.nbd(name, &[])?;
+    ensure!(export.connect()?.read(0, BLOCK.len() as u32)? == BLOCK, "{name} has other data");
+    Ok(())
+}
+
+#[test]
+fn a_clone_of_a_public_image_is_an_encrypted_copy_also_at_a_full_quota() -> Result<()> {
+    let cluster = with_tenant("4M")?;
+    let host = host(&cluster)?;
+    cluster.run("tenant set acme --key acme")?;
+    create(&cluster, "public/base")?;
+    cluster.run("snapshot create public/base@1")?;
+
+    cluster.run("clone public/base@1 acme/web --no-wait")?;
+    cluster.run("volume rm acme/web --yes --purge")?;
+
+    ensure!(cluster.run("clone public/base@1 acme/web")?["volume"]["key"] == "acme");
+    ensure!(cluster.run("clone public/base@1 acme/web")?["existed"] == true);
+    ensure!(cluster.run("trash ls")?[0].is_null(), "the plain clone is in the trash");
+    becomes_encrypted(&cluster, &host, "acme/web")
+}
+
+#[test]
+fn older_volumes_are_encrypted_after_the_key_the_trash_and_a_cancel() -> Result<()> {
+    let cluster = with_tenant("1G")?;
+    let host = host(&cluster)?;
+    create(&cluster, "acme/old")?;
+    create(&cluster, "acme/deleted")?;
+    cluster.run("volume rm acme/deleted --yes")?;
+
+    let export = host.nbd("acme/old", &[])?;
+    export.connect()?.write(0, &BLOCK)?;
+    ensure_error(cluster.run("tenant set acme --key acme"), "it is exported")?;
+    drop(export);
+    wait_until("the key", LIMIT, || cluster.run("tenant set acme --key acme").map(Some))?;
+    becomes_encrypted(&cluster, &host, "acme/old")?;
+
+    let id = cluster.run("trash ls")?[0]["id"].take();
+    drop(host);
+    cluster.run(&format!("trash restore --id {id}"))?;
+    wait_until("a move", LIMIT, || {
+        Ok(cluster.run("volume info acme/deleted")?["moving"].is_object().then_some(()))
+    })?;
+    cluster.run("volume move acme/deleted --cancel")?;
+
+    // A guest that comes before the next attempt must not get the plain volume.
+    let host = self::host(&cluster)?;
+    if let Ok(export) = host.nbd("acme/deleted", &[])
+        && export.connect().and_then(|mut disk| disk.write(0, &BLOCK)).is_ok()
+    {
+        ensure!(cluster.run("volume info acme/deleted")?["key"] == "acme", "it took plain text");
+    }
+    becomes_encrypted(&cluster, &host, "acme/deleted")
+}
+
+#[test]
+fn a_plain_backup_is_restored_encrypted_or_not_at_all() -> Result<()> {
+    let cluster = with_tenant("1G")?;
+    let host = host(&cluster)?;
+    let _worker = cluster.start_worker("")?;
+    cluster.add_store("store")?;
+    cluster.run("tenant set acme --key acme")?;
+    create(&cluster, "plain")?;
+    let backup = insist(&cluster, &words("backup create plain"))?["id"].take();
+    let restore = format!("backup restore {} acme/back", backup.as_str().context("no id")?);
+
+    ensure_error(cluster.run(&format!("{restore} --lazy")), "stores no plain text")?;
+    cluster.run(&restore)?;
+    ensure!(cluster.run("volume info acme/back")?["key"] == "acme");
+    ensure!(!cluster.run("task ls --all")?.to_string().contains("flatten"));
+    becomes_encrypted(&cluster, &host, "acme/back")
+}
+
+#[test]
+fn a_plain_file_system_keeps_its_tenant_from_getting_a_key() -> Result<()> {
+    let cluster = with_tenant("10G")?;
+    let _files = cluster.start_file_server()?;
+    insist(&cluster, &words("fs create acme/files 1G"))?;
+    ensure_error(cluster.run("tenant set acme --key acme"), "it is a file system")
+}
