@@ -21,6 +21,8 @@ use base qw(PVE::Storage::Plugin);
 
 our $RUNTIME_DIR = '/run/spline';
 our $NODES_DIR = '/etc/pve/nodes';
+# The same on all nodes of a Proxmox cluster, and different in each cluster.
+our $CA_FILE = '/etc/pve/pve-root-ca.pem';
 # Longest wait for what another node does in its status poll, which comes every 10 seconds.
 our $OTHER_NODE_SECONDS = 25;
 # Limit of each step of that poll. The node's other storages wait meanwhile.
@@ -38,6 +40,9 @@ use constant {
     # The snapshot with a template's content. Those that users name begin with a letter.
     BASE => '__base__',
     STREAM => 'raw+size',
+    PREFIX_LENGTH_MAX => 64,
+    # Of the digest that ends a default prefix.
+    CLUSTER_DIGITS => 8,
 };
 
 my $DISK = qr/(vm|base)-(\d+)-[\w.-]+/a;
@@ -196,10 +201,10 @@ sub properties (@) {
             pattern => '\S+',
         },
         'spline-prefix' => {
-            description => 'Disks are the volumes PREFIX/NAME of Spline. Default: the id of the storage.',
+            description => 'Disks are the volumes PREFIX/NAME of Spline. Default: the id of the storage and a digest of this cluster.',
             type => 'string',
             pattern => '[A-Za-z0-9][A-Za-z0-9._-]*',
-            maxLength => 64,
+            maxLength => PREFIX_LENGTH_MAX,
         },
     };
 }
@@ -209,6 +214,15 @@ sub options (@) {
         'spline-prefix' => { optional => 1, fixed => 1 },
         map { $_ => { optional => 1 } } qw(spline-mds nodes disable content format shared bwlimit),
     };
+}
+
+# Two Proxmox clusters may give their storages the same id. With one prefix, each would list and delete the other's disks.
+sub on_add_hook ($class, $storeid, $scfg, @) {
+    return if defined $scfg->{'spline-prefix'};
+    open(my $file, '<', $CA_FILE) or die "can not tell this cluster from others, set spline-prefix: $CA_FILE: $!\n";
+    my $digest = substr(sha256_hex($storeid, <$file>), 0, CLUSTER_DIGITS);
+    $scfg->{'spline-prefix'} = substr($storeid, 0, PREFIX_LENGTH_MAX - CLUSTER_DIGITS - 1) . "-$digest";
+    return;
 }
 
 # There is nothing to mount.

@@ -230,4 +230,23 @@ subtest 'a running VM brings its local disk' => sub {
     is(state_of("vms/$disk"), 'none', 'the migration has failed');
 };
 
+subtest 'two clusters that add the same storage get different prefixes' => sub {
+    no warnings 'once';
+    local $PVE::Storage::Custom::SplinePlugin::CA_FILE = my $path = "$DIR/ca.pem";
+    refused { $plugin->on_add_hook('vms', {%$scfg}) } qr/set spline-prefix/;
+    my sub added ($certificate, %options) {
+        open(my $file, '>', $path) or die $!;
+        say $file $certificate;
+        close $file;
+        $plugin->on_add_hook('vms', my $new = { %$scfg, %options });
+        return $new;
+    }
+
+    my ($first, $second) = (added('first'), added('second'));
+    $plugin->alloc_image('vms', $first, 800, 'raw', undef, 1024);
+    is(scalar $plugin->list_images('vms', $second)->@*, 0, 'the other cluster sees no disk');
+    is(scalar $plugin->list_images('vms', added('first'))->@*, 1, 'a storage that is added again finds its disks');
+    is(added('second', 'spline-prefix' => 'vms')->{'spline-prefix'}, 'vms', 'a given prefix stays');
+};
+
 done_testing();
