@@ -102,7 +102,7 @@ export const Facts = ({ rows }) =>
 // `tone` is good, warn, bad or info.
 export const Badge = ({ tone = "", children }) => html`<span class="badge ${tone}">${children}</span>`;
 
-const HEALTH_TONES = { healthy: "good", degraded: "warn", last_replica: "bad", damaged: "bad", unavailable: "bad" };
+const HEALTH_TONES = { healthy: "good", degraded: "warn", last_replica: "bad", damaged: "bad", incomplete: "bad", unavailable: "bad" };
 
 export const VolumeHealth = ({ volume: { health, loss } }) => html`
   ${health ? !(loss && health === "healthy") && html`<${Badge} tone=${HEALTH_TONES[health]}>${health.replace("_", " ")}<//>` : none}

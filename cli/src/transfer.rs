@@ -4,7 +4,7 @@
 //! never know where chunks lie.
 //!
 //! `save` reads the `changed_blocks` of a `snapshot_image` and writes to a `sink`. `load` reads a
-//! `source`, and `restore` a backup. `piece` is what they pass on, `rbd_diff` is rbd's format.
+//! `source`. `piece` is what they pass on, `rbd_diff` is rbd's format.
 //! `container_formats` knows what is not a raw disk, `archive` looks into it, and
 //! `container_advice` says what to run instead.
 
@@ -15,14 +15,11 @@ mod container_formats;
 mod load;
 mod piece;
 mod rbd_diff;
-mod restore;
 mod save;
 mod sink;
 mod snapshot_image;
 mod source;
 mod tar_header;
-
-pub(crate) use restore::{Backup, restore_in_place};
 
 use crate::flags::value;
 use crate::flags::{BlockSizeArg, KeyDirFlag};
@@ -216,14 +213,14 @@ pub(crate) fn unique() -> String {
 }
 
 /// A new name beside `name`, because a volume never changes its tenant or leaves a token's prefix.
-fn provisional_name(name: &VolumeName, purpose: &str) -> anyhow::Result<VolumeName> {
+fn provisional_name(name: &VolumeName) -> anyhow::Result<VolumeName> {
     /// The rest of the name must fit too.
     const PREFIX_BYTES_MAX: usize = 128;
 
     let name = name.as_str();
     let mut prefixes = name.rmatch_indices('/').map(|(at, _)| &name[..=at]);
     let prefix = prefixes.find(|it| it.len() <= PREFIX_BYTES_MAX).unwrap_or_default();
-    format!("{prefix}{purpose}-{}", unique()).parse().map_err(anyhow::Error::msg)
+    format!("{prefix}loading-{}", unique()).parse().map_err(anyhow::Error::msg)
 }
 
 fn snapshot_of(

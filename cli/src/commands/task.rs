@@ -43,8 +43,8 @@ pub(crate) enum TaskCommand {
         #[command(flatten)]
         progress: ProgressFlags,
     },
-    /// Stop a task for good. Half a backup is deleted, half a flatten is kept. For a task that has
-    /// failed, this ends the warning
+    /// Stop a task for good. Half a backup is deleted, half a flatten is kept, and half a restore
+    /// in place is not served. For a task that has failed, this ends the warning
     #[command(after_help = "Example:\n  spline task cancel 7")]
     Cancel {
         /// The task, as `task ls` shows it
@@ -269,7 +269,7 @@ fn title(task: &Task) -> String {
 }
 
 /// What a task has done. Empty if there is only an error to tell.
-fn describe(task: &Task) -> String {
+pub(crate) fn describe(task: &Task) -> String {
     let Task { id, target, backup, .. } = task;
     let progress = task.progress.clone().unwrap_or_default();
     let (read, sent) = (ByteSize(progress.read_bytes), ByteSize(progress.sent_bytes));
@@ -287,6 +287,11 @@ fn describe(task: &Task) -> String {
             let how = if base.is_empty() { "full".into() } else { format!("changes since {base}") };
             format!("backup {backup} of {target} ({how}): read {read}, sent {sent}")
         }
+        TaskKind::Restore if base.is_empty() => format!("restored {target}, {sent} written"),
+        TaskKind::Restore => format!(
+            "restored {target}, {sent} written\nits former content stays, and schedules keep the \
+             backup, until: spline snapshot rm {base}"
+        ),
         TaskKind::Sweep => {
             format!("swept {target}: removed {objects} objects, {}", ByteSize(removed_bytes))
         }

@@ -240,6 +240,14 @@ fn info(volume: &Volume, now_ms: u64) -> String {
     if volume.move_in_doubt {
         rows.push(("move in doubt", "see spline status".into()));
     }
+    if let Some(mark) = &volume.overwrite {
+        let by = match mark.task {
+            Some(task) => format!("backup {}, in task {task}", mark.backup),
+            None if mark.backup.is_empty() => "a diff; see spline status".to_owned(),
+            None => format!("backup {}; see spline status", mark.backup),
+        };
+        rows.push(("overwritten by", by));
+    }
     if !volume.parent.is_empty() {
         rows.extend([("parent", volume.parent.clone()), ("layers", volume.layers.to_string())]);
     }
@@ -319,7 +327,8 @@ pub(crate) enum VolumeCommand {
         name: VolumeName,
     },
     /// Let a volume be written again although a salvage has lost some of its data. Its schedules
-    /// go on, and replace older snapshots and backups in time
+    /// go on, and replace older snapshots and backups in time. This also keeps the content of a
+    /// volume that restored metadata shows as incomplete
     #[command(after_help = "Example:\n  spline volume accept-loss disk0 disk1")]
     AcceptLoss {
         /// The volumes. With several, --json prints a list

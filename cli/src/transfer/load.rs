@@ -2,11 +2,12 @@
 //!
 //! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot
 //! (`diff_precheck`). If the result exists already, it is only compared (`comparison`). `target`
-//! writes. Invariant: nothing is overwritten that neither a snapshot nor the input has.
+//! writes. Invariant: nothing is overwritten that neither a snapshot nor the input has, and a volume
+//! with a part of a diff is marked (`mixture_is_marked`).
 
 mod comparison;
 mod diff_precheck;
-pub(super) mod target;
+mod target;
 
 use super::piece::Piece;
 use super::source::Source;
@@ -15,12 +16,14 @@ use crate::flags::BlockSizeArg;
 use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::Output;
 use crate::ui::progress::Interrupt;
+use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use spline_admin::snapshots::Snapshot;
 use spline_admin::volumes::{Attributes, SnapshotDisposal, Volume};
 use spline_client::SnapshotReader;
 use spline_types::limits::VOLUME_BYTES_MIN;
+use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, ByteSize, VolumeName};
 use target::Target;
 
@@ -177,7 +180,7 @@ impl Loader<'_> {
         attributes: &Attributes,
     ) -> anyhow::Result<Outcome> {
         let mds = &self.cluster.mds;
-        let provisional = provisional_name(self.name, "loading")?;
+        let provisional = provisional_name(self.name)?;
         mds.create_provisional(
             &provisional,
             self.name,
@@ -187,8 +190,12 @@ impl Loader<'_> {
         )
         .await?;
         let done = async {
-            let mut target = Target::open(self.cluster, &provisional).await?.empty();
-            let filled = self.fill(&mut target, Vec::new()).await;
+            let mut target =
+                Target::open(self.cluster, &provisional, SpacePriority::Guest).await?.empty();
+            let filled = match self.fill(&mut target, Vec::new()).await {
+                Ok(()) => self.cut(&mut target).await,
+                failed => failed,
+            };
             let closed = target.close().await;
             let written = filled.and(closed).context("no volume was created")?;
             mds.rename(&provisional, self.name, false).await?;
@@ -214,7 +221,11 @@ impl Loader<'_> {
             .or(target::until_free(self.cluster, self.name))
             .await
             .context(UNCHANGED)??;
-        let mut target = Target::open(self.cluster, self.name).await?;
+        let undone = self.interrupt.or(undo_part(self.cluster, self.name, from)).await;
+        undone.context("interrupted")??;
+
+        // So that no guest is refused for the space that this takes.
+        let mut target = Target::open(self.cluster, self.name, SpacePriority::Background).await?;
         let done = self.apply(&mut target, from, &base).await;
         let closed = target.close().await;
         base.close().await;
@@ -243,16 +254,23 @@ impl Loader<'_> {
                  up, run `spline snapshot rollback {from}`"
             )));
         };
-        self.fill(target, missing).await.with_context(|| {
+
+        target.mark(from).await?;
+        let written = async {
+            self.fill(target, missing).await?;
+            target.unmark().await
+        };
+        written.await.with_context(|| {
             format!(
-                "the volume may have a part of the diff; load it again, or run `spline snapshot \
-                 rollback {from}`"
+                "the volume may have a part of the diff, and is not served; load it again, or run \
+                 `spline snapshot rollback {from}`"
             )
         })?;
+        self.cut(target).await?;
         Ok(target.is_untouched())
     }
 
-    /// Writes these pieces and the rest of the source, and cuts the last snapshot.
+    /// Writes these pieces and the rest of the source.
     async fn fill(&mut self, target: &mut Target<'_>, first: Vec<Piece>) -> anyhow::Result<()> {
         let source = &mut self.source;
         let written = self.interrupt.or(async {
@@ -264,12 +282,34 @@ impl Loader<'_> {
             }
             target.finish(source.size()).await
         });
-        written.await.context("interrupted")??;
+        written.await.context("interrupted")?
+    }
+
+    /// Cuts the last snapshot of the source, if it names one.
+    async fn cut(&self, target: &mut Target<'_>) -> anyhow::Result<()> {
         match &self.source.to {
             Some(to) => target.cut(to).await,
             None => Ok(()),
         }
     }
+}
+
+/// Rolls a volume back that has a part of a diff from this snapshot. It was marked when it had
+/// nothing else, and nobody has opened it since.
+async fn undo_part(cluster: &Cluster, name: &VolumeName, from: &VolumeName) -> anyhow::Result<()> {
+    let mut volume = cluster.mds.get(name).await?;
+    let has_part = volume.overwrite.as_ref().is_some_and(|mark| {
+        mark.backup.is_empty() && mark.snapshot == from.as_str() && !mark.in_doubt
+    });
+    if has_part {
+        // A load that was killed has left its session behind.
+        volume = cluster.mds.roll_back(from, true).await?;
+    }
+    while volume.rollback.is_some() {
+        wait::pause().await;
+        volume = cluster.mds.get(name).await?;
+    }
+    Ok(())
 }
 
 /// The smallest volume that holds an image.

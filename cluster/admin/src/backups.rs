@@ -24,6 +24,7 @@ plain_message! { AddStoreReply {
     existed: bool, read_only: bool, warnings: Vec<String>, former_url: String
 } }
 plain_message! { CreateBackupReply { id: String, existed: bool, store: String; task: Task } }
+plain_message! { RestoreInPlaceReply { question: String, unpinned: bool; task: Task } }
 plain_message! { VolumeBackup {
     id: String, store: String, cluster: String, volume_id: u64, volume: String, name: String,
     era: u64, size_bytes: u64, block_size: u32, created_unix_ms: u64, scheduled: bool,
@@ -139,6 +140,26 @@ impl MdsClient {
             encrypt: attributes.encrypt,
         };
         Ok(self.ask_stores(Repeat::Harmless, pb::backups::Restore, request).await?.into())
+    }
+
+    /// Orders a task that overwrites a volume with a backup. That of another volume must be
+    /// `confirmed`, or the reply has only a question. `force` takes a session whose lease is over.
+    pub async fn restore_in_place(
+        &self,
+        id: &str,
+        store: Option<String>,
+        name: &VolumeName,
+        confirmed: bool,
+        force: bool,
+    ) -> Result<RestoreInPlaceReply> {
+        let request = pb::RestoreInPlaceRequest {
+            id: id.into(),
+            store: store.unwrap_or_default(),
+            volume: name.to_string(),
+            confirmed,
+            force,
+        };
+        Ok(self.ask_stores(Repeat::Harmless, pb::backups::RestoreInPlace, request).await?.into())
     }
 
     /// Begins to verify `percent` of one backup, or of all in a store.

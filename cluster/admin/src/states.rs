@@ -87,7 +87,8 @@ states! {
     /// How safe the data of a volume is.
     VolumeHealth {
         Healthy = "healthy", Degraded = "degraded", LastReplica = "last_replica",
-        Damaged = "damaged", Unavailable = "unavailable", Unknown = "unknown",
+        Damaged = "damaged", Incomplete = "incomplete", Unavailable = "unavailable",
+        Unknown = "unknown",
     }
     /// Whether a volume is deleted.
     VolumeState { Active = "active", Trash = "trash", Deleted = "deleted" }
@@ -103,7 +104,7 @@ states! {
     /// What a task does.
     TaskKind {
         Flatten = "flatten", Backup = "backup", Sweep = "sweep", DeleteTier = "delete_tier",
-        Verify = "verify", CopyTier = "copy_tier",
+        Verify = "verify", CopyTier = "copy_tier", Restore = "restore",
     }
     /// How far a task is.
     TaskState {

@@ -57,6 +57,9 @@ plain_message! {
     pub layers: u32,
     /// Set while it is rolled back.
     pub rollback: Option<Rollback> = message.rollback.map(Into::into),
+    /// Set until a restore in place or the load of a diff has ended, or is rolled back. The volume
+    /// is not served meanwhile.
+    pub overwrite: Option<Overwrite> = message.overwrite.map(Into::into),
     /// Its pool.
     pub pool: String = text_or(message.pool, PoolName::DEFAULT),
     /// Its labels.
@@ -84,8 +87,8 @@ plain_message! {
     pub move_in_doubt: bool,
     /// Set during a move that keeps its name.
     pub moving: Option<RunningMove> = message.moving.map(Into::into),
-    /// That of its worst part: `healthy`, `degraded`, `last_replica`, `damaged`, `unavailable`, or
-    /// `unknown`.
+    /// That of its worst part: `healthy`, `degraded`, `last_replica`, `damaged`, `incomplete`,
+    /// `unavailable`, or `unknown`.
     pub health: VolumeHealth as String = text_or(message.health, "unknown").into(),
     /// `lost` or `unknown` while it is read-only after a salvage. Otherwise empty.
     pub loss: String,
@@ -195,6 +198,21 @@ plain_message! {
     pub copysets: u32,
     /// Those that have not done it yet.
     pub copysets_left: u32,
+}
+
+plain_message! {
+    /// An overwrite in bulk that has not ended.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, ToSchema)]
+    pub struct Overwrite from message: pb::Overwrite;
+
+    /// The id of the backup that is restored; empty if a diff is loaded.
+    pub backup: String,
+    /// The task that restores it, if one is under way.
+    pub task: Option<u64> = Some(message.task).filter(|id| *id != 0),
+    /// The snapshot with the former content; empty if none is listed.
+    pub snapshot: String,
+    /// The metadata was restored, so the overwrite may have ended.
+    pub in_doubt: bool,
 }
 
 impl MdsClient {
@@ -343,6 +361,19 @@ impl MdsClient {
     pub async fn label(&self, name: &VolumeName, changes: &[LabelChange]) -> Result<Volume> {
         let request = pb::LabelRequest { name: name.to_string(), changes: texts(changes) };
         self.ensure(pb::volumes::Label, request).await.map(Volume::from)
+    }
+
+    /// Marks the volume of a diff's first snapshot, for the loader whose session has this epoch.
+    pub async fn begin_load(&self, snapshot: &VolumeName, epoch: u64) -> Result<Volume> {
+        let request = pb::BeginLoadRequest { snapshot: snapshot.to_string(), epoch };
+        self.ensure(pb::volumes::BeginLoad, request).await.map(Volume::from)
+    }
+
+    /// Removes the mark of an overwrite: for the loader whose session has this epoch, or without
+    /// one if the mark is in doubt.
+    pub async fn end_overwrite(&self, name: &VolumeName, epoch: Option<u64>) -> Result<Volume> {
+        let request = pb::EndOverwriteRequest { name: name.to_string(), epoch };
+        self.ensure(pb::volumes::EndOverwrite, request).await.map(Volume::from)
     }
 
     /// Protects a volume against deletion and rollback, or ends that.

@@ -91,12 +91,13 @@ impl ClusterClient {
         Ok(writer)
     }
 
-    /// Opens the standby of a mirror for an attempt at a round, which the metadata server knows as
-    /// `holder`. Writes are stored as they are, also in an encrypted volume.
+    /// Opens the standby of a mirror for an attempt at a round, or a volume for an attempt at its
+    /// restore in place. The metadata server knows that attempt as `holder`. Data is read and
+    /// written as it is stored, also in an encrypted volume.
     ///
     /// # Errors
     /// As [`ClusterClient::open_session`].
-    pub async fn open_standby(
+    pub async fn open_stored(
         &self,
         name: &VolumeName,
         identity: VolumeId,

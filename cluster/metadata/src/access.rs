@@ -54,6 +54,8 @@ pub enum Operation {
     Transfer,
     /// It becomes a standby, and its content goes to a snapshot.
     Demote,
+    /// A backup is restored into it.
+    RestoreInPlace,
 }
 
 /// A volume may be in several states at once.
@@ -81,6 +83,8 @@ pub enum State {
     RollingBack,
     /// `spline volume load` is filling it.
     Loading,
+    /// A restore in place or the load of a diff has begun, and has not ended.
+    Overwritten,
     /// A salvage has made it read-only.
     Lost,
     /// Only its file server opens it.
@@ -107,32 +111,37 @@ impl Operation {
         use State::*;
         match self {
             Self::Open => &[
-                InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, FileSystem, Standby, Superseded,
-                AwaitsEncryption,
+                InTrash, MoveInDoubt, OldCopy, Overwritten, ExportedOverNvme, FileSystem, Standby,
+                Superseded, AwaitsEncryption,
             ],
             Self::OpenAsOwner => &[
-                InTrash, MoveInDoubt, OldCopy, FileSystem, Standby, Superseded, AwaitsEncryption,
+                InTrash, MoveInDoubt, OldCopy, Overwritten, FileSystem, Standby, Superseded,
+                AwaitsEncryption,
             ],
-            Self::OpenToEncrypt => &[InTrash, MoveInDoubt, OldCopy, FileSystem, Mirrored],
+            Self::OpenToEncrypt =>
+                &[InTrash, MoveInDoubt, OldCopy, Overwritten, FileSystem, Mirrored],
             Self::ExportOverNvme => &[
-                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, FileSystem,
-                Standby, Superseded, AwaitsEncryption, Open,
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, MoveSource, Loading, Overwritten,
+                FileSystem, Standby, Superseded, AwaitsEncryption, Open,
             ],
             Self::Resize => &[InTrash, MoveInDoubt, OldCopy, Moved, Moving, Standby],
             Self::Rename => &[InTrash, MoveInDoubt, ExportedOverNvme, Moving, MoveSource, Open],
             Self::Configure => &[InTrash, OldCopy, Moved],
             Self::Snapshot => &[
-                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Standby, RollingBack, Unformatted,
+                InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Overwritten, Standby, RollingBack,
+                Unformatted,
             ],
             Self::RollBack => &[
                 InTrash, MoveInDoubt, OldCopy, Standby, RollingBack, Protected, ExportedOverNvme,
                 Moved, Unfinished, Moving, Open,
             ],
-            Self::Move | Self::FillByMove =>
-                &[InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moving, FileSystem, Mirrored],
+            Self::Move | Self::FillByMove => &[
+                InTrash, MoveInDoubt, OldCopy, Overwritten, ExportedOverNvme, Moving, FileSystem,
+                Mirrored,
+            ],
             Self::MoveKeepingName => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, RollingBack,
-                Loading, Lost, FileSystem, Mirrored,
+                Loading, Overwritten, Lost, FileSystem, Mirrored,
             ],
             Self::Delete => &[
                 InTrash, MoveInDoubt, Mirrored, Protected, ExportedOverNvme, Moving, MoveSource,
@@ -140,17 +149,22 @@ impl Operation {
             ],
             Self::Adopt => &[
                 InTrash, MoveInDoubt, OldCopy, ExportedOverNvme, Moved, Unfinished, Moving,
-                MoveSource, Loading, Mirrored, AwaitsEncryption, Open,
+                MoveSource, Loading, Overwritten, Mirrored, AwaitsEncryption, Open,
             ],
             Self::Tier => &[Mirrored],
             Self::Serve => &[Standby],
             Self::Mount => &[Standby, Superseded, AwaitsEncryption],
             Self::Mirror => &[
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, Loading, Lost,
-                Unformatted, Mirrored, AwaitsEncryption,
+                Overwritten, Unformatted, Mirrored, AwaitsEncryption,
             ],
             Self::Transfer => &[Lost],
-            Self::Demote => &[RollingBack, Protected, ExportedOverNvme, Open],
+            Self::Demote => &[RollingBack, Overwritten, Protected, ExportedOverNvme, Open],
+            Self::RestoreInPlace => &[
+                InTrash, MoveInDoubt, OldCopy, Standby, Superseded, RollingBack, Protected,
+                ExportedOverNvme, Moved, Unfinished, Moving, MoveSource, Loading, Lost, FileSystem,
+                AwaitsEncryption, Open,
+            ],
         }
     }
 
@@ -167,7 +181,7 @@ impl Operation {
             Self::Delete => &[Protected, ExportedOverNvme],
             Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName
             | Self::Adopt | Self::Tier | Self::Serve | Self::Mirror | Self::Transfer
-            | Self::Demote | Self::Mount | Self::OpenToEncrypt => &[],
+            | Self::Demote | Self::Mount | Self::OpenToEncrypt | Self::RestoreInPlace => &[],
         }
     }
 
@@ -179,6 +193,7 @@ impl Operation {
             Self::Tier => "given a tier",
             Self::Mirror | Self::Transfer => "mirrored",
             Self::Demote => "demoted",
+            Self::RestoreInPlace => "restored in place",
             Self::ExportOverNvme => "exported over NVMe",
             Self::Resize => "resized",
             Self::Rename => "renamed",
@@ -210,6 +225,11 @@ impl MetaState {
             )));
         }
         self.ensure_in_none(&[State::Lost], volume, Operation::OpenAsOwner)
+    }
+
+    /// Refuses an operation while the volume has the mark of an overwrite.
+    pub fn ensure_whole(&self, volume: &Volume, operation: Operation) -> Result<(), Refusal> {
+        self.ensure_in_none(&[State::Overwritten], volume, operation)
     }
 
     /// As [`Self::permit`], for `apply`.
@@ -312,6 +332,14 @@ impl MetaState {
             State::Loading => volume.lineage.provisional.then(|| {
                 Refusal::precondition(format!(
                     "the volume is still being filled, wait until that is done: name={name}"
+                ))
+            }),
+            State::Overwritten => self.overwrite_advice(volume).map(|advice| {
+                // An export gives up on this kind at once, and shows the remedy.
+                let is_open = matches!(operation, Operation::Open | Operation::OpenAsOwner);
+                let refuse = if is_open { Refusal::invalid } else { Refusal::precondition };
+                refuse(format!(
+                    "the volume is incomplete, and cannot be {done}: {advice}: name={name}"
                 ))
             }),
             State::Lost => volume.unaccepted_loss().map(|_| {

@@ -10,6 +10,7 @@ pub mod mirrors;
 pub mod moves;
 pub mod nvme;
 pub mod operations;
+pub mod overwrites;
 pub mod pools;
 pub mod recovery;
 pub mod replicas;

@@ -23,6 +23,7 @@ pub mod mirrors;
 pub mod moves;
 pub mod nvme;
 pub mod operations;
+mod overwrites;
 pub mod pools;
 mod quotas;
 pub mod record;

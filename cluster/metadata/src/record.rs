@@ -12,6 +12,7 @@ pub mod mirrors;
 pub mod moves;
 pub mod nvme;
 pub mod operations;
+pub mod overwrites;
 pub mod pools;
 pub mod salvage;
 pub mod snapshots;
@@ -146,6 +147,9 @@ pub struct Volume {
     /// Its newest backup that was finished, also if that is deleted by now. Not before level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<LastBackup>,
+    /// Set while it is overwritten in bulk. Not before level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overwrite: Option<Box<overwrites::Overwrite>>,
 }
 
 /// The state of a volume that a backup has.

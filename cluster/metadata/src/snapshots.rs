@@ -41,6 +41,8 @@ pub struct SnapshotTable {
     /// Snapshots that are not listed and have no clone.
     loose: BTreeSet<SnapshotId>,
     provisional: BTreeSet<VolumeId>,
+    /// Volumes with the mark of an overwrite, also in the trash.
+    pub(super) overwritten: BTreeSet<VolumeId>,
     listed: usize,
     /// Rows that have changed since the last [`MetaState::take_changed`].
     pub(super) changed: BTreeSet<Key>,
@@ -134,7 +136,7 @@ impl MetaState {
     }
 
     /// Adds or replaces the row of a volume. Needed for every change of its name, size, pool,
-    /// layer or moves, or whether it is provisional, in the trash or deleted.
+    /// layer or moves, or whether it is provisional, overwritten, in the trash or deleted.
     pub(super) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(volume.id);
         self.snapshots.index(&volume, true);
@@ -192,7 +194,7 @@ impl SnapshotTable {
         self.get(id).filter(|row| row.stage != Stage::Cutting).ok_or_else(|| gone(id))
     }
 
-    fn listed(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+    pub(crate) fn listed(&self, id: SnapshotId) -> Result<&Snapshot, Refusal> {
         self.get(id).filter(|row| row.stage == Stage::Listed).ok_or_else(|| gone(id))
     }
 
@@ -290,6 +292,7 @@ impl SnapshotTable {
             || trashed.map_or(attributes.former_name.is_some(), |it| it.keeps_snapshots);
         let name = volume.snapshots_name();
         mark(&mut self.provisional, *id, exists && lineage.provisional);
+        mark(&mut self.overwritten, *id, exists && volume.overwrite.is_some());
         mark(&mut self.retired_names, (name.clone(), *id), exists && keeps_name);
         if let Some(layer) = &lineage.layer {
             mark(&mut self.children, (layer.id, *id), exists);

@@ -145,7 +145,7 @@ impl TaskTable {
         match row {
             Row::Last(last) => self.last = Some(last),
             Row::Task(task) if matches!(task.stage, Stage::Waiting | Stage::Running) => {
-                self.needed.extend(task.work.backup().map(|backup| (backup.snapshot(), id)));
+                self.needed.extend(task.work.snapshot().map(|snapshot| (snapshot, id)));
                 self.open.insert(id, *task);
             }
             Row::Task(task) => drop(self.ended.insert(id, *task)),
@@ -158,8 +158,8 @@ impl TaskTable {
     }
 
     fn remove(&mut self, id: RowId) {
-        if let Some(Task { work: Work::Backup(backup), .. }) = self.open.remove(&id) {
-            self.needed.remove(&(backup.snapshot(), id));
+        if let Some(snapshot) = self.open.remove(&id).and_then(|task| task.work.snapshot()) {
+            self.needed.remove(&(snapshot, id));
         }
         self.ended.remove(&id);
         self.stores.remove(&id);
@@ -168,6 +168,17 @@ impl TaskTable {
         self.cleanups.remove(&id);
         self.abandoned_tiers.remove(&id);
         self.changed.insert(Key::TaskTable(id));
+    }
+}
+
+impl Work {
+    /// The snapshot that it reads.
+    const fn snapshot(&self) -> Option<SnapshotId> {
+        match self {
+            Self::Backup(backup) => Some(backup.snapshot()),
+            Self::Restore(restore) => Some(SnapshotId { volume: restore.volume, era: restore.era }),
+            _ => None,
+        }
     }
 }
 
@@ -188,6 +199,11 @@ impl MetaState {
     /// the ids that the copy does not know.
     fn task_floor(&self) -> RowId {
         RowId(self.history() * IDS_PER_MS)
+    }
+
+    /// Whether a row is from before the last restore of the metadata.
+    pub(crate) fn predates_history(&self, id: RowId) -> bool {
+        id <= self.task_floor()
     }
 
     fn add_task_row(&mut self, row: Row) -> RowId {
@@ -238,6 +254,7 @@ impl MetaState {
                 return self.add_pin(backup, user, now_ms).map(Answer::Row);
             }
             TaskCommand::Restore { pin, clone, lazy } => self.restore_volume(pin, *clone, lazy)?,
+            TaskCommand::Overwrite(command) => return self.change_overwrite(&command, now_ms),
             TaskCommand::Release(pin) => self.release_pin(pin),
             TaskCommand::Cleared(cleanup) => self.task_table.remove(cleanup),
             TaskCommand::Schedule(volume, store, rule) => {

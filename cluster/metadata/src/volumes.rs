@@ -289,6 +289,11 @@ impl MetaState {
 
         let row = self.existing(id)?;
         self.ensure_role_admits(row, gateway, resumes)?;
+        // A guest that goes on after a restore of the metadata shows that the mark is out of date.
+        let is_mark_stale = resumes && self.is_overwrite_in_doubt(row);
+        if !is_mark_stale {
+            self.ensure_overwrite_admits(row, gateway)?;
+        }
 
         // A new copy continues the epochs of its source at the switch.
         let source = row.attributes.replacement.as_ref().and_then(|it| self.volume(it.source));
@@ -312,6 +317,10 @@ impl MetaState {
 
         self.counters.last_epoch = self.counters.last_epoch.max(epoch.get());
         self.changed.insert(Key::Counters);
+
+        if is_mark_stale {
+            self.set_overwrite(id, None);
+        }
 
         let has_stamps = self.has_salvage();
         let volume = self.volume_mut(id)?;
@@ -440,6 +449,7 @@ impl Volume {
             stamps: Stamps::default(),
             loss: None,
             last_backup: None,
+            overwrite: None,
         }
     }
 

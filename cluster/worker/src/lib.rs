@@ -5,9 +5,9 @@
 //! Knows: the cluster client, backup stores and their keys, the calls of the metadata server for
 //! workers. Must never know: guests, raft, how chunks are stored, when a task is due.
 //!
-//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` →
-//! `rate_limiter`. In the order of a restored volume's read: `listener` → `backup_layers`.
-//! `mirrors` has all about other sites.
+//! Modules in the order of a task: `service` (starts, stops and reports) → `tasks` or
+//! `restore` → `rate_limiter`. In the order of a restored volume's read: `listener` →
+//! `backup_layers`. `mirrors` has all about other sites.
 
 mod backup_layers;
 mod config;
@@ -15,6 +15,7 @@ mod listener;
 mod metrics;
 mod mirrors;
 mod rate_limiter;
+mod restore;
 mod service;
 mod tasks;
 

@@ -9,6 +9,7 @@ mod attempt;
 mod cold_data;
 mod conversions;
 mod mds_client;
+mod restore_attempt;
 mod stall_detector;
 mod store_query;
 mod store_watch;

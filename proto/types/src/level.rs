@@ -85,6 +85,8 @@ impl Level {
     pub const TENANT_ENCRYPTION: Self = Self::SEEDED_CHECKSUMS;
     /// Tokens may have the role `scraper`.
     pub const SCRAPER_TOKENS: Self = Self::SEEDED_CHECKSUMS;
+    /// A volume is marked while a restore in place or a diff overwrites it.
+    pub const OVERWRITES: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.
     const OWN: Self = Self::SEEDED_CHECKSUMS;
 

@@ -5,15 +5,17 @@ use super::list::is_sound;
 use crate::commands::task::{self, WaitFlags};
 use crate::commands::volume::named_move::until_encrypted;
 use crate::flags::attributes::AttributeFlags;
-use crate::flags::{KeyDirFlag, value};
-use crate::transfer::{self, Cluster};
+use crate::flags::value;
+use crate::ui::confirmation;
 use crate::ui::output::{Output, WrongUsage, list, since_date, unix_ms};
 use crate::ui::progress::ProgressFlags;
 use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, bail};
+use serde_json::json;
 use spline_admin::MdsClient;
 use spline_admin::backups::{RestoredVolume, VolumeBackup};
-use spline_admin::volumes::Attributes;
+use spline_admin::states::TaskState;
+use spline_admin::volumes::{Attributes, Volume};
 use spline_types::{ByteSize, VolumeName};
 
 /// What to restore.
@@ -54,11 +56,20 @@ pub(crate) struct RestoreFlags {
     #[arg(long, conflicts_with = "source")]
     pub(super) dry_run: bool,
     /// Overwrite the volume, which must not be exported. It keeps its settings, schedules and
-    /// snapshots, and a new snapshot keeps its present content
-    #[arg(long, conflicts_with_all = ["all", "size", "lazy", "no_wait", "pool", "labels", "encrypt"])]
+    /// snapshots, and a new snapshot keeps its present content. A task does this, and the volume is
+    /// not served until that has ended
+    #[arg(long, conflicts_with_all = ["all", "size", "lazy", "pool", "labels", "encrypt"])]
     in_place: bool,
-    #[command(flatten)]
-    keys: KeyDirFlag,
+    /// With --in-place: do not ask if it is the backup of another volume
+    #[arg(long, short, requires = "in_place")]
+    yes: bool,
+    /// With --in-place: also if a gateway that has stopped reporting has not closed the volume
+    #[arg(long, requires = "in_place")]
+    force: bool,
+    /// Has no effect: a restore needs no key
+    #[arg(long, hide = true, value_name = "DIR")]
+    #[expect(dead_code, reason = "scripts of released versions pass it")]
+    key_dir: Option<String>,
     /// Make the volume larger than the backup
     #[arg(long, value_parser = crate::flags::size::total)]
     size: Option<ByteSize>,
@@ -70,7 +81,8 @@ pub(crate) struct RestoreFlags {
     /// Return only when all data is in the cluster. Ctrl-C ends only the wait
     #[arg(long, conflicts_with_all = ["lazy", "no_wait"])]
     pub(super) wait: bool,
-    /// Return as soon as the volume can be used, which is the default
+    /// Return as soon as the volume can be used, which is the default. With --in-place: do not wait
+    /// for the task
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -110,9 +122,7 @@ pub(super) async fn run(
     };
 
     if args.in_place {
-        let cluster = Cluster::connect(client.clone(), &args.keys).await?;
-        let backup = transfer::Backup { id, store: args.store.clone() };
-        return transfer::restore_in_place(&cluster, backup, name, args.progress, output).await;
+        return in_place(client, id, name, &args, output).await;
     }
 
     let RestoreFlags { store, size, lazy, wait, progress, .. } = &args;
@@ -138,6 +148,49 @@ pub(super) async fn run(
         None => format!("{name} {state}; it reads from backup {id} until `spline flatten {name}`"),
     };
     output.print(&restored, |it| text + &crate::commands::fs::mount_hint(&it.volume))
+}
+
+/// Orders the task that overwrites a volume, and waits for it.
+async fn in_place(
+    client: &MdsClient,
+    id: &str,
+    name: &VolumeName,
+    args: &RestoreFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    let order = |yes| client.restore_in_place(id, args.store.clone(), name, yes, args.force);
+    let mut reply = order(args.yes).await?;
+    if reply.task.is_none() {
+        let question = reply.question;
+        confirmation::ensure_can_ask(&format!("add --yes if this is meant: {question}"))?;
+        confirmation::ask(false, &format!("{question}; go on?"))?;
+        reply = order(true).await?;
+    }
+    if reply.unpinned {
+        output.warn(&format!(
+            "the store is read-only or full, and took no pin: let no other cluster delete backup \
+             {id} until the restore has ended"
+        ));
+    }
+
+    let waiting = WaitFlags { no_wait: args.no_wait, progress: args.progress };
+    let task = waiting.follow(client, reply.task.context("no task was ordered")?, output).await?;
+    let volume = client.get(name).await;
+    task::ensure_succeeded(&task).with_context(|| match &volume {
+        Ok(Volume { overwrite: Some(_), .. }) => {
+            format!("{name} is incomplete, and is not served; spline status says how to go on")
+        }
+        Ok(_) if task.state == TaskState::Failed => format!("{name} is unchanged"),
+        _ => format!("{name} was not restored"),
+    })?;
+
+    let report = json!({
+        "volume": volume?,
+        "task": task.id,
+        "snapshot": task.outcome.as_ref().map(|outcome| &outcome.base),
+        "written_bytes": task.progress.as_ref().map_or(0, |progress| progress.sent_bytes),
+    });
+    output.print(&report, |_| task::describe(&task))
 }
 
 pub(super) fn warn_of_store(restored: &RestoredVolume, id: &str, output: Output) {

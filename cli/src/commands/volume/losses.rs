@@ -33,6 +33,9 @@ pub(super) async fn accept(
 
     let mut volumes = Vec::new();
     for name in names {
+        if client.get(name).await?.overwrite.is_some_and(|mark| mark.in_doubt) {
+            client.end_overwrite(name, None).await?;
+        }
         volumes.push(client.accept_volume_loss(name).await?);
         warn_of_standby(client, name, true, output).await;
     }

@@ -1,7 +1,7 @@
 //! Decides whether a diff may be applied to a volume. Changes nothing.
 //!
 //! It may if every byte in which the volume differs from the diff's first snapshot is one that the
-//! diff itself writes there. So a run that was interrupted or killed needs to leave no note, and
+//! diff itself writes there. So a load that has written everything may be repeated, and
 //! what a guest has written since is never taken for its work. The bytes that differ are counted
 //! first; then the diff is read until it has explained them all. An earlier run wrote in order, so
 //! few pieces up to there are missing.

@@ -11,6 +11,7 @@ use crate::ui::wait;
 use anyhow::{Context, bail, ensure};
 use spline_client::VolumeWriter;
 use spline_types::limits::CHUNK_PART_BYTES;
+use spline_types::space::SpacePriority;
 use spline_types::{ByteRange, ByteSize, Fault, SnapshotName, VolumeName};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,7 +21,7 @@ use tokio::task::JoinHandle;
 
 /// Pieces from the oldest that is under way to the newest: enough for two chunks, which have
 /// different leaders.
-pub(in crate::transfer) const PIECES_AT_ONCE: usize = 32;
+pub(super) const PIECES_AT_ONCE: usize = 32;
 /// Longest wait for writes under way after a failure or Ctrl-C. An election takes less.
 const SETTLE_LIMIT: Duration = Duration::from_secs(5);
 /// How the holder of a session begins if it is this command.
@@ -28,10 +29,7 @@ const HOLDER: &str = "load:";
 
 /// Refuses a volume that is open. If another load has it, waits until that renews its lease, or
 /// turns out to be dead.
-pub(in crate::transfer) async fn until_free(
-    cluster: &Cluster,
-    name: &VolumeName,
-) -> anyhow::Result<()> {
+pub(super) async fn until_free(cluster: &Cluster, name: &VolumeName) -> anyhow::Result<()> {
     let mut left_ms = u64::MAX;
     while let Some(session) = cluster.mds.get(name).await?.session {
         match (session.gateway.starts_with(HOLDER), session.lease_left_ms) {
@@ -51,7 +49,7 @@ pub(in crate::transfer) async fn until_free(
 type Writing = JoinHandle<Result<u64, Fault>>;
 
 /// A volume that is open for loading.
-pub(in crate::transfer) struct Target<'a> {
+pub(super) struct Target<'a> {
     cluster: &'a Cluster,
     name: &'a VolumeName,
     holder: String,
@@ -64,12 +62,13 @@ pub(in crate::transfer) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(in crate::transfer) async fn open(
+    pub(super) async fn open(
         cluster: &'a Cluster,
         name: &'a VolumeName,
+        priority: SpacePriority,
     ) -> anyhow::Result<Self> {
         let (writer, holder) = cluster.open_writer(name, HOLDER).await?;
-        let writer = Arc::new(writer);
+        let writer = Arc::new(writer.with_priority(priority));
         let zeros_from = writer.geometry().size;
         Ok(Self {
             cluster,
@@ -84,21 +83,29 @@ impl<'a> Target<'a> {
     }
 
     /// Takes note that the volume is new.
-    pub(in crate::transfer) fn empty(self) -> Self {
+    pub(super) fn empty(self) -> Self {
         Self { zeros_from: 0, ..self }
     }
 
     /// Whether it was neither written, nor resized, nor cut.
-    pub(in crate::transfer) const fn is_untouched(&self) -> bool {
+    pub(super) const fn is_untouched(&self) -> bool {
         self.is_untouched
     }
 
+    /// Marks the volume as incomplete, before a diff that begins at `base` is written.
+    pub(super) async fn mark(&self, base: &VolumeName) -> anyhow::Result<()> {
+        self.cluster.mds.begin_load(base, self.writer.epoch().get()).await?;
+        Ok(())
+    }
+
+    /// Removes that mark, after [`Target::finish`].
+    pub(super) async fn unmark(&self) -> anyhow::Result<()> {
+        self.cluster.mds.end_overwrite(self.name, Some(self.writer.epoch().get())).await?;
+        Ok(())
+    }
+
     /// Begins to write a piece of an image that has at least `image_bytes`.
-    pub(in crate::transfer) async fn write(
-        &mut self,
-        piece: Piece,
-        image_bytes: u64,
-    ) -> anyhow::Result<()> {
+    pub(super) async fn write(&mut self, piece: Piece, image_bytes: u64) -> anyhow::Result<()> {
         if piece.range.end > self.writer.geometry().size {
             self.grow(image_bytes).await?;
         }
@@ -117,7 +124,7 @@ impl<'a> Target<'a> {
     }
 
     /// Waits until all is durable, and gives the volume its final size.
-    pub(in crate::transfer) async fn finish(&mut self, image_bytes: u64) -> anyhow::Result<()> {
+    pub(super) async fn finish(&mut self, image_bytes: u64) -> anyhow::Result<()> {
         while !self.under_way.is_empty() {
             self.end_oldest().await?;
         }
@@ -126,7 +133,7 @@ impl<'a> Target<'a> {
     }
 
     /// Makes a snapshot of what was written.
-    pub(in crate::transfer) async fn cut(&mut self, snapshot: &SnapshotName) -> anyhow::Result<()> {
+    pub(super) async fn cut(&mut self, snapshot: &SnapshotName) -> anyhow::Result<()> {
         let name = snapshot_of(self.name, snapshot)?;
         let cut = self.cluster.mds.cut(std::slice::from_ref(&name), false, &[]).await?;
         ensure!(
@@ -142,7 +149,7 @@ impl<'a> Target<'a> {
     /// Gives the volume back, and returns how much was written. While writes are under way the
     /// session is left to run out instead, so that the next one fences them
     /// (`no_late_duplicate`).
-    pub(in crate::transfer) async fn close(self) -> anyhow::Result<ByteSize> {
+    pub(super) async fn close(self) -> anyhow::Result<ByteSize> {
         let ended =
             futures_util::future::join_all(self.under_way.into_iter().map(|(_, task)| task));
         tokio::time::timeout(SETTLE_LIMIT, ended)
@@ -194,7 +201,9 @@ impl<'a> Target<'a> {
 /// What to do about a write that has failed.
 fn advice(fault: Fault) -> &'static str {
     match fault {
-        Fault::NoSpace => "the volume's pool or tenant is full; free space first, see spline df",
+        Fault::NoSpace => {
+            "the volume's pool or tenant is too full; free space first, see spline df"
+        }
         _ => "can not write the volume, see spline cluster status",
     }
 }

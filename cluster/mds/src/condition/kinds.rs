@@ -124,6 +124,7 @@ kinds! {
     NvmeOnePortal = "nvme_one_portal", Warning, "no NVMe export is served by its last portal";
     QuorumLost = "quorum_lost", Critical, "no copyset lacks its quorum for good";
     LostData = "lost_data", Critical, "no volume is read-only after a salvage";
+    IncompleteVolume = "incomplete_volume", Warning, "no overwrite of a volume is unfinished";
     RefusedDirectory = "refused_directory", Warning,
         "no chunkserver's directory is refused any more";
     TwoReplicas = "two_replicas", Warning, "no pool has two replicas";

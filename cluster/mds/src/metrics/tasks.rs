@@ -48,7 +48,8 @@ impl TaskMetrics {
 
     pub(crate) fn set(&self, state: &MetaState, workers: usize, now_ms: u64) {
         let task_table = state.task_table();
-        for kind in ["flatten", "backup", "sweep", "verify", "copy_tier", "delete_tier"] {
+        for kind in ["flatten", "backup", "restore", "sweep", "verify", "copy_tier", "delete_tier"]
+        {
             for stage in [Stage::Waiting, Stage::Running] {
                 let count = task_table
                     .open

@@ -140,6 +140,7 @@ pub(crate) fn condition(scene: &Scene, survey: &Survey, past: &Past) -> Conditio
     space_warnings::warn_of_full(&mut condition, scene, survey);
     loss_warnings::warn_of_lost_quorums(&mut condition, scene, survey);
     loss_warnings::warn_of_losses(&mut condition, scene);
+    loss_warnings::warn_of_overwrites(&mut condition, scene);
     stall_warnings::warn_of_sick(&mut condition, scene, survey);
     copyset_warnings::warn_of_replicas(&mut condition, scene, survey, &past.speeds);
     coding_warnings::warn(&mut condition, scene, survey);

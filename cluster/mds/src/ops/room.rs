@@ -8,7 +8,7 @@ use crate::ops::context::Context;
 use spline_metadata::MetaState;
 use spline_metadata::record::Volume;
 use spline_metadata::record::snapshots::Layer;
-use spline_metadata::record::tasks::Work;
+use spline_metadata::record::tasks::{Attempt, Work};
 use spline_metadata::refusal::Refusal;
 use spline_scheduler::room::Room;
 use spline_types::limits::SEGMENT_BYTES;
@@ -67,7 +67,7 @@ pub(crate) struct Budget<'a> {
     pools: BTreeMap<PoolId, u64>,
 }
 
-/// What a running flatten or move still needs.
+/// What a running flatten, move or restore in place still needs.
 struct Claim {
     pool: PoolId,
     tenant: TenantId,
@@ -109,7 +109,20 @@ impl<'a> Budget<'a> {
             let bytes = need.saturating_sub(topology.bytes_of_volume(it.copy.id));
             Claim { pool: it.copy.attributes.pool, tenant: id.tenant(), bytes }
         });
-        Self { context, state, claims: claims.chain(moves).collect(), pools: BTreeMap::new() }
+        let restores = state.overwritten().filter_map(|volume| {
+            let task = state.restore_task(volume)?;
+            let need = volume.marked_restore()?.needed_bytes?;
+            let attempt = Attempt { task, number: table.open.get(&task)?.attempt };
+            table.attempted(attempt)?;
+            let bytes = need.saturating_sub(context.worker_registry().progress(attempt).sent);
+            Some(Claim { pool: volume.attributes.pool, tenant: volume.id.tenant(), bytes })
+        });
+        Self {
+            context,
+            state,
+            claims: claims.chain(moves).chain(restores).collect(),
+            pools: BTreeMap::new(),
+        }
     }
 
     /// Where so many more bytes do not fit.

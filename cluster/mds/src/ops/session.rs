@@ -81,7 +81,8 @@ pub(crate) enum Caller {
     Forgets,
     /// A file server. Its assignment is checked when it opens.
     FileServer,
-    /// A worker that receives a round of a mirror. Its attempt is checked when it opens.
+    /// A worker that receives a round of a mirror, or restores in place. Its attempt is checked
+    /// when it opens.
     Receiver,
 }
 
@@ -152,17 +153,21 @@ impl Sessions {
         self.begin(name, server, None, false, &check).await
     }
 
-    /// Opens a session for the newest attempt at a round of a mirror, whoever has the volume.
+    /// Opens a session for the newest attempt at a round of a mirror or at a restore in place,
+    /// whoever has the volume.
     ///
     /// # Errors
     /// `Fenced` if the attempt is over; `NotFound`.
-    pub(crate) async fn open_standby(
+    pub(crate) async fn open_stored(
         &self,
         name: &VolumeName,
         receiver: &Gateway,
         known: Option<VolumeId>,
     ) -> Result<OpenedSession, Refusal> {
-        let check = |state: &MetaState, volume: &Volume| state.ensure_receives(volume, receiver);
+        let check = |state: &MetaState, volume: &Volume| match volume.overwrite {
+            Some(_) => state.ensure_overwrite_admits(volume, receiver),
+            None => state.ensure_receives(volume, receiver),
+        };
         self.begin(name, receiver, known, false, &check).await
     }
 

@@ -7,12 +7,14 @@
 //! Parts: [`worker_poll`] serves the calls of workers, and [`store_queries`] asks stores through
 //! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
 //! restored volumes read; `store_survey` chooses the worker that tests a store, and
-//! `store_paths` checks its new directory. `space` makes tasks wait for room.
+//! `store_paths` checks its new directory. `space` makes tasks wait for room. [`overwrites`]
+//! restores in place, and marks volumes for diffs.
 //! [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
 pub(crate) mod backups;
 mod group_schedules;
+pub(crate) mod overwrites;
 mod pins;
 pub(crate) mod restores;
 pub(crate) mod schedules;

@@ -23,6 +23,7 @@ use spline_metadata::record::file_systems::FileSystem;
 use spline_metadata::record::keys::{Encryption, KnownKey};
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::PendingOrder;
+use spline_metadata::record::tasks::RowId;
 use spline_metadata::refusal::Refusal;
 use spline_types::ByteSize;
 use spline_types::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
@@ -179,8 +180,21 @@ pub(crate) struct VolumeInfo {
     pub layers: u32,
     /// The rollback that is under way, with the full name of its snapshot.
     pub rollback: Option<(String, PendingOrder)>,
+    /// Set while it has the mark of an overwrite.
+    pub overwrite: Option<OverwriteInfo>,
     /// The other ends of its moves.
     pub moves: MoveInfo,
+}
+
+/// What other tables say about the mark of an overwrite.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OverwriteInfo {
+    /// The open task that restores the volume.
+    pub task: Option<RowId>,
+    /// The listed snapshot with the former content.
+    pub snapshot: Option<String>,
+    /// The mark is from before a restore of the metadata.
+    pub is_in_doubt: bool,
 }
 
 impl VolumeInfo {
@@ -199,6 +213,11 @@ impl VolumeInfo {
             snapshots: state.snapshot_count(volume) as u32,
             parent: state.parent(volume),
             layers: state.layers(volume).count() as u32,
+            overwrite: volume.overwrite.as_ref().map(|_| OverwriteInfo {
+                task: state.restore_task(volume),
+                snapshot: state.former_content(volume),
+                is_in_doubt: state.is_overwrite_in_doubt(volume),
+            }),
             rollback: state
                 .snapshots()
                 .rollback(volume.id)

@@ -7,6 +7,7 @@ use super::{legible, name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::soft_state::store_query::{ColdData, StoredBackup};
 use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
+use crate::ops::tasks::overwrites::{InPlaceAnswer, InPlaceRequest};
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::AddedStore;
 use spline_metadata::record::tasks::{Address, Location};
@@ -24,6 +25,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::backups::List, list)
         .route(pb::backups::Delete, delete)
         .route(pb::backups::Restore, restore)
+        .route(pb::backups::RestoreInPlace, restore_in_place)
         .route(pb::backups::Verify, verify)
         .route(pb::backups::Sweep, sweep)
 }
@@ -103,10 +105,7 @@ async fn restore(
     asked: pb::RestoreBackupRequest,
 ) -> Result<pb::RestoreBackupReply, Refusal> {
     let (name, size) = (name(&asked.volume)?, Some(asked.size_bytes).filter(|size| *size > 0));
-    if !is_covered_id(leadership, &asked.store, &asked.id).await? {
-        let why = format!("no such backup, see spline backup ls: id={:.64}", asked.id);
-        return Err(Refusal::not_found(why));
-    }
+    ensure_restorable(leadership, &asked.store, &asked.id).await?;
     if asked.unused {
         leadership.tasks.require_unused(&asked.id, &name).await?;
     }
@@ -124,6 +123,34 @@ async fn restore(
         unpinned,
         archived,
     })
+}
+
+async fn restore_in_place(
+    leadership: &Leadership,
+    asked: pb::RestoreInPlaceRequest,
+) -> Result<pb::RestoreInPlaceReply, Refusal> {
+    let pb::RestoreInPlaceRequest { id, store, volume, confirmed, force } = asked;
+    let volume = name(&volume)?;
+    ensure_restorable(leadership, &store, &id).await?;
+
+    let asked = InPlaceRequest { store, id, volume, confirmed, force };
+    Ok(match leadership.tasks.restore_in_place(&leadership.volumes, &asked).await? {
+        InPlaceAnswer::Question(question) => {
+            pb::RestoreInPlaceReply { question, ..Default::default() }
+        }
+        InPlaceAnswer::Ordered { task, unpinned } => {
+            let task = Some(shown(leadership, task).await?);
+            pb::RestoreInPlaceReply { task, unpinned, ..Default::default() }
+        }
+    })
+}
+
+/// Refuses a backup that the caller's token does not cover, as if it did not exist.
+async fn ensure_restorable(leadership: &Leadership, store: &str, id: &str) -> Result<(), Refusal> {
+    if is_covered_id(leadership, store, id).await? {
+        return Ok(());
+    }
+    Err(Refusal::not_found(format!("no such backup, see spline backup ls: id={id:.64}")))
 }
 
 async fn verify(

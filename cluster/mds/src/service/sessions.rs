@@ -44,7 +44,7 @@ async fn open(
             return Err(Refusal::denied("the host of a tenant may not receive mirrors"));
         }
         let opener = Opener { caller: Caller::Receiver, ..opener };
-        let open = leadership.sessions.open_standby(&opener.name, &opener.gateway, opener.known);
+        let open = leadership.sessions.open_stored(&opener.name, &opener.gateway, opener.known);
         return opener.answer(leadership, Box::pin(open), Level::FIRST).await;
     }
     if let Some(assignment) = assignment {

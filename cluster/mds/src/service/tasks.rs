@@ -149,6 +149,7 @@ fn is_covered(leadership: &Leadership, task: &Task) -> bool {
         _ if !token::is_scoped() => return true,
         Work::Flatten(volume) | Work::CopyTier { volume, .. } => *volume,
         Work::Backup(backup) => backup.address.volume,
+        Work::Restore(restore) => restore.volume,
         Work::Sweep { .. } | Work::Verify { .. } | Work::DeleteTier { .. } => return false,
     };
     let name = leadership.context.meta_log.peek(|it| Some(it.owner(volume)?.name.to_string()));

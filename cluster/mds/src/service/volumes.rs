@@ -16,7 +16,7 @@ use spline_metadata::record::file_systems::FileSystem;
 use spline_metadata::record::keys::Encryption;
 use spline_metadata::refusal::Refusal;
 use spline_rpc::{mds as pb, token};
-use spline_types::{BlockSize, OnUnavailable, TenantId, TenantName, VolumeLimits};
+use spline_types::{BlockSize, Epoch, OnUnavailable, TenantId, TenantName, VolumeLimits};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -30,6 +30,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::volumes::Protect, protect)
         .route(pb::volumes::CheckSettings, check_settings)
         .route(pb::volumes::SetCode, set_code)
+        .route(pb::volumes::BeginLoad, begin_load)
+        .route(pb::volumes::EndOverwrite, end_overwrite)
         .route(pb::volumes::Delete, delete)
 }
 
@@ -132,6 +134,23 @@ async fn set_code(
     Ok(volume(&leadership.volumes.get_by_id(row.id).await?))
 }
 
+async fn begin_load(
+    leadership: &Leadership,
+    asked: pb::BeginLoadRequest,
+) -> Result<pb::Volume, Refusal> {
+    let id = leadership.tasks.begin_load(&name(&asked.snapshot)?, Epoch::new(asked.epoch)).await?;
+    Ok(volume(&leadership.volumes.get_by_id(id).await?))
+}
+
+async fn end_overwrite(
+    leadership: &Leadership,
+    asked: pb::EndOverwriteRequest,
+) -> Result<pb::Volume, Refusal> {
+    let name = name(&asked.name)?;
+    leadership.tasks.end_overwrite(&name, asked.epoch.map(Epoch::new)).await?;
+    Ok(volume(&leadership.volumes.get(&name).await?))
+}
+
 async fn check_settings(
     leadership: &Leadership,
     asked: pb::CheckSettingsRequest,
@@ -224,6 +243,12 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
             Encryption::Key(key) => key.name.to_string(),
             Encryption::Unknown => "(unknown)".into(),
         },
+        overwrite: info.overwrite.as_ref().map(|shown| pb::Overwrite {
+            backup: volume.marked_restore().map(|it| it.backup.id.clone()).unwrap_or_default(),
+            task: shown.task.unwrap_or_default().0,
+            snapshot: shown.snapshot.clone().unwrap_or_default(),
+            in_doubt: shown.is_in_doubt,
+        }),
         rollback: info.rollback.as_ref().map(|(snapshot, pending_order)| pb::Rollback {
             snapshot: snapshot.clone(),
             copysets: pending_order.copysets,

@@ -34,6 +34,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .route(pb::workers::Poll, poll)
         .route(pb::workers::Finish, finish)
         .route(pb::workers::Answer, answer)
+        .route(pb::workers::BeginRestore, begin_restore)
         .route(pb::workers::FindLayer, find_layer)
         .route(pb::workers::ListColdObjects, list_cold_objects)
         .with_request_limit(super::REQUEST_BYTES_MAX)
@@ -72,6 +73,14 @@ async fn finish(
         Some(failure) => Ending::Failed(clipped(&failure.message)),
     };
     leadership.tasks.finish(attempt, progress, ending).await.map(|()| pb::WorkReceipt {})
+}
+
+async fn begin_restore(
+    leadership: &Leadership,
+    asked: pb::BeginRestoreRequest,
+) -> Result<pb::WorkReceipt, Refusal> {
+    let (attempt, _) = attempt(asked.attempt.unwrap_or_default());
+    leadership.tasks.begin_restore(attempt, asked.needed_bytes).await.map(|()| pb::WorkReceipt {})
 }
 
 async fn answer(
@@ -302,6 +311,18 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
                 created_unix_ms: backup.cut_ms,
                 scheduled: backup.scheduled,
                 full: backup.full,
+            })
+        }
+        Work::Restore(restore) => {
+            let volume = state.volume(restore.volume)?;
+            WorkMessage::Restore(pb::RestoreWork {
+                backup: Some(address(&restore.backup)),
+                volume: volume.name.to_string(),
+                volume_id: volume.id.get(),
+                identity: volume.identity().get(),
+                holder: attempt.holder(),
+                era: restore.era.get(),
+                has_begun: volume.marked_restore()?.needed_bytes.is_some(),
             })
         }
         Work::CopyTier { folder, volume, .. } => {

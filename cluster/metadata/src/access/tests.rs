@@ -8,6 +8,7 @@ use crate::command::{Command, Outcome};
 use crate::moves::lab::{Lab, SIZE, nvme_export};
 use crate::record::file_systems::FileSystem;
 use crate::record::mirrors::MirrorId;
+use crate::record::overwrites::Overwrite;
 use crate::record::snapshots::{Layer, SnapshotId};
 use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
 use spline_types::{CopysetId, Level, SegmentIndex};
@@ -30,6 +31,7 @@ const EXPECTED: &str = "
     MoveSource       +    +           6              +      6      +         +        +        +    -               +          6      -
     RollingBack      +    +           +              +      +      +         -        -        +    -               +          +      +
     Loading          +    +           -              +      +      +         +        +        +    -               +          +      -
+    Overwritten      -    -           -              +      +      +         -        +        -    -               -          +      -
     Lost             +    +           +              +      +      +         +        +        +    -               +          +      +
     FileSystem       -    -           -              +      +      +         +        +        -    -               -          +      +
     Unformatted      -    -           -              +      +      +         -        +        -    -               -          +      +
@@ -118,6 +120,11 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
             lab.0.change_volume(id, |row| row.session = session);
         }
         "Loading" => lab.0.change_volume(id, |row| row.lineage.provisional = true),
+        "Overwritten" => lab.0.change_volume(id, |row| {
+            let before = spline_types::Era::FIRST;
+            let mark = Overwrite { before, epoch, history: 0, is_written: true, restore: None };
+            row.overwrite = Some(mark.into());
+        }),
         "Lost" => lab.0.change_volume(id, |row| row.loss = Some(Default::default())),
         "FileSystem" | "Unformatted" => lab.0.change_volume(id, |row| {
             let may_format = state == "Unformatted";
@@ -201,6 +208,7 @@ fn check(state: &str, operation: Operation, cell: &str) {
 
     if !["Moving", "OldCopy", "FileSystem", "Unformatted", "Mirrored", "Standby", "Superseded"]
         .contains(&state)
+        && state != "Overwritten"
         && ![Operation::MoveKeepingName, Operation::Adopt].contains(&operation)
     {
         let mut older = Lab::at(Level::POOLS);

@@ -1,5 +1,6 @@
 //! The commands of the task table. None is written before version 6.
 
+use crate::command::overwrites::OverwriteCommand;
 use crate::command::snapshots::NewClone;
 use crate::json_encoding::text;
 use crate::record::tasks::{Address, Attempt, Backup, Findings, Location, Progress, RowId, Work};
@@ -49,6 +50,8 @@ pub enum TaskCommand {
         /// It is not flattened.
         lazy: bool,
     },
+    /// A step of a restore in place, or of the load of a diff. Not before level 8.
+    Overwrite(OverwriteCommand),
     /// Has a pin removed, unless a volume needs it.
     Release(RowId),
     /// A cleanup is done.
@@ -122,6 +125,7 @@ impl TaskCommand {
                 "schedule"
             }
             Self::ScheduleFrom { .. } | Self::Decided(..) => "schedule",
+            Self::Overwrite(_) => "overwrite",
             Self::Cleared(_) | Self::Upkeep => "upkeep",
         }
     }

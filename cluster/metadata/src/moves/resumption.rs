@@ -1,6 +1,7 @@
 //! Whether a guest may go on with a volume after the metadata was restored.
 
 use super::COPY_EPOCH_GAP;
+use crate::access::Operation;
 use crate::record::Volume;
 use crate::refusal::Refusal;
 use crate::{MetaState, RESTORE_GAP};
@@ -13,6 +14,10 @@ impl MetaState {
         // An epoch of the source proves nothing: this export may have missed the switch.
         if let Some(destination) = self.move_in_doubt(volume).filter(|it| it.id != volume.id) {
             return Err(Refusal::unavailable(self.doubt(destination)));
+        }
+        // Only a session from after the mark proves that the overwrite has ended.
+        if volume.overwrite.as_ref().is_some_and(|mark| resumed <= mark.epoch) {
+            self.ensure_whole(volume, Operation::Open)?;
         }
         if resumed <= volume.epoch || !self.predates_restore(volume) {
             return Ok(());

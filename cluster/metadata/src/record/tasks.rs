@@ -82,6 +82,19 @@ pub struct Backup {
     pub full: bool,
 }
 
+/// A restore in place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// The volume that it overwrites.
+    pub volume: VolumeId,
+    /// The snapshot that was cut when it was ordered.
+    pub era: Era,
+    /// The backup.
+    pub backup: Address,
+    /// The size of the backup in bytes. A smaller volume grows.
+    pub size: u64,
+}
+
 /// What a task does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -124,6 +137,8 @@ pub enum Work {
         /// The file system.
         volume: VolumeId,
     },
+    /// Gives a volume the content of a backup. Not before level 8.
+    Restore(Restore),
 }
 
 impl Work {
@@ -136,6 +151,7 @@ impl Work {
             Self::Verify { .. } => "verify",
             Self::DeleteTier { .. } => "delete_tier",
             Self::CopyTier { .. } => "copy_tier",
+            Self::Restore(_) => "restore",
         }
     }
 
@@ -144,6 +160,7 @@ impl Work {
         match self {
             Self::Flatten(_) => None,
             Self::Backup(backup) => Some(&backup.address.store),
+            Self::Restore(restore) => Some(&restore.backup.store),
             Self::Sweep { store, .. }
             | Self::Verify { store, .. }
             | Self::DeleteTier { store, .. }
@@ -153,7 +170,7 @@ impl Work {
 
     /// The store that it writes to.
     pub fn written_store(&self) -> Option<&str> {
-        self.store().filter(|_| !matches!(self, Self::Verify { .. }))
+        self.store().filter(|_| !matches!(self, Self::Verify { .. } | Self::Restore(_)))
     }
 
     /// The backup that it makes.
@@ -171,6 +188,7 @@ impl Work {
             | Self::DeleteTier { volume, .. }
             | Self::CopyTier { volume, .. } => Some(*volume),
             Self::Backup(backup) => Some(backup.address.volume),
+            Self::Restore(restore) => Some(restore.volume),
             Self::Sweep { .. } => None,
             Self::Verify { only, .. } => only.as_ref().map(|address| address.volume),
         };
@@ -223,7 +241,7 @@ pub struct Progress {
 /// What a task has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// The backup that the new one builds on, or nothing.
+    /// The backup that the new one builds on, or the snapshot that a restore has left.
     pub base: String,
     /// Data that counted as unchanged differed from the base.
     pub mismatch: bool,

@@ -59,6 +59,7 @@ fn each_kind_has_a_sample() {
     assert_complete::<Key>(ROWS);
     assert_complete::<Command>(COMMANDS);
     assert_complete::<TaskCommand>(COMMANDS);
+    assert_complete::<crate::command::overwrites::OverwriteCommand>(COMMANDS);
     assert_complete::<Decision>(COMMANDS);
     assert_complete::<HostCommand>(COMMANDS);
     assert_complete::<MemberCommand>(COMMANDS);

@@ -179,6 +179,7 @@ impl MetaState {
     /// Checks that [`Self::cut_closed`] may cut a volume.
     pub fn may_cut_closed(&self, volume: &Volume) -> Result<(), Refusal> {
         self.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
+        self.ensure_whole(volume, Operation::Snapshot)?;
         self.may_cut(volume, volume.lineage.era)
     }
 

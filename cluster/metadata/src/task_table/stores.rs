@@ -134,7 +134,8 @@ impl MetaState {
     /// The volume that needs a pin, for its content or a snapshot. It may be deleted.
     pub fn user_of(&self, pin: &Pin) -> Option<&Volume> {
         let mut clones = self.snapshots.children(SnapshotId::all_of(pin.layer));
-        clones.find_map(|clone| self.owner(clone)).or_else(|| self.cold_reader_of(pin.layer))
+        let reader = clones.find_map(|clone| self.owner(clone));
+        reader.or_else(|| self.cold_reader_of(pin.layer)).or_else(|| self.overwritten_from(pin))
     }
 
     /// Finds the store on which work depends. A flatten depends on that of the backup below its
@@ -236,6 +237,9 @@ impl MetaState {
             Some(user) if user.trashed.is_some() => {
                 format!("the restored volume {} in the trash, purge it", user.name)
             }
+            Some(user) if pin.layer == NO_LAYER => {
+                format!("the restore in place of {}, finish it or roll it back", user.name)
+            }
             Some(user) if user.lineage.layered => {
                 format!("the restored volume {}, flatten or delete it", user.name)
             }
@@ -310,7 +314,7 @@ impl MetaState {
         Ok(())
     }
 
-    pub(super) fn release_pin(&mut self, id: RowId) {
+    pub(crate) fn release_pin(&mut self, id: RowId) {
         match self.task_table.pins.get(&id).filter(|pin| self.user_of(pin).is_none()).cloned() {
             // A volume that the restored copy does not know may need it.
             Some(pin) if pin.layer == NO_LAYER && id <= self.task_floor() => {

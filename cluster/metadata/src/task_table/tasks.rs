@@ -5,7 +5,7 @@ use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::MetaState;
 use crate::command::tasks::Ending;
 use crate::record::tasks::{
-    Attempt, Backup, Cleanup, Findings, Progress, RowId, Stage, Task, Work,
+    Attempt, Backup, Cleanup, Findings, Progress, Restore, RowId, Stage, Task, Work,
 };
 use crate::record::{LastBackup, Volume};
 use crate::refusal::Refusal;
@@ -121,8 +121,8 @@ impl TaskTable {
 }
 
 impl MetaState {
-    /// The attempt that should begin next. Flattens go first, because guests feel them. Tasks that
-    /// keep failing go last, and take turns: each may hold a place for a while in vain.
+    /// The attempt that should begin next. Flattens and restores go first, because guests feel
+    /// them. Tasks that keep failing go last, and take turns: each may hold a place in vain.
     pub fn next_attempt(&self, now_ms: u64) -> Option<Attempt> {
         self.next_attempt_of(now_ms, |_, _| true)
     }
@@ -149,7 +149,9 @@ impl MetaState {
         // A longer pause than any shows that the clock was set back.
         let pauses = |task: &Task| (now_ms + 1..=now_ms + PAUSE_MAX_MS).contains(&task.retry_ms);
         let rank = |task: &Task| match task.failures {
-            ..FAILURES_LAST => (false, !matches!(task.work, Work::Flatten(_)), 0),
+            ..FAILURES_LAST => {
+                (false, !matches!(task.work, Work::Flatten(_) | Work::Restore(_)), 0)
+            }
             _ => (true, true, task.retry_ms),
         };
         (self.task_table.open.iter())
@@ -212,7 +214,9 @@ impl MetaState {
 
     pub(crate) fn add_task(&mut self, work: Work, now_ms: u64) -> RowId {
         let target = match &work {
-            Work::Flatten(id) | Work::CopyTier { volume: id, .. } => {
+            Work::Flatten(id)
+            | Work::CopyTier { volume: id, .. }
+            | Work::Restore(Restore { volume: id, .. }) => {
                 self.owner(*id).map_or_else(|| format!("volume {id}"), |row| row.name.to_string())
             }
             Work::Backup(backup) => self.title(backup.snapshot()),
@@ -318,6 +322,9 @@ impl MetaState {
     pub(super) fn end_task(&mut self, id: RowId, mut task: Task, now_ms: u64) {
         match (&task.work, task.stage) {
             (Work::Flatten(volume), Stage::Done) => self.flattened(*volume),
+            (Work::Restore(restore), stage) => {
+                task.findings.base = self.end_restore(id, restore.volume, stage, now_ms);
+            }
             (Work::Backup(backup), Stage::Done) if self.level() >= Level::OPERATIONS => {
                 let made = LastBackup { era: backup.era, cut_ms: backup.cut_ms };
                 // An older snapshot may be backed up later. Eras order them on any clock.

@@ -46,6 +46,7 @@ impl MetaState {
                 "the metadata was restored; `spline backup ls` shows whether the backup was \
                  finished",
             )),
+            Work::Restore(ref restore) => self.why_restore_is_moot(id, restore.volume),
             Work::DeleteTier { ref folder, .. } if !self.may_delete_folder(folder) => {
                 Some((Stage::Cancelled, "a file system has the tier again"))
             }
@@ -76,7 +77,10 @@ impl MetaState {
         });
         let orphans = schedules.iter().filter(|(_, schedule)| !self.has_content(schedule.volume));
         let is_spent = move |pin: &Pin| match pin.layer {
-            NO_LAYER => now_ms.abs_diff(pin.created_ms) >= RESTORE_LIMIT_MS,
+            NO_LAYER => {
+                now_ms.abs_diff(pin.created_ms) >= RESTORE_LIMIT_MS
+                    && self.overwritten_from(pin).is_none()
+            }
             _ => self.user_of(pin).is_none(),
         };
         let unswept = stores.iter().filter(move |(_, store)| {

@@ -131,8 +131,7 @@ impl<'a> Receiver<'a> {
         let volume = self.volumes.get(index as usize).context(NO_SUCH_VOLUME)?;
         let (name, identity) =
             (volume.name.parse().map_err(Error::msg)?, VolumeId::new(volume.identity));
-        let writer =
-            self.services.shared.client.open_standby(&name, identity, &self.holder).await?;
+        let writer = self.services.shared.client.open_stored(&name, identity, &self.holder).await?;
         let writer = Arc::new(writer.with_priority(self.priority));
         Ok(Arc::clone(&self.writer.insert((index, writer)).1))
     }

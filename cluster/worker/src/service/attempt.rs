@@ -2,6 +2,7 @@
 
 use super::cold_data::{self, TierVerification};
 use super::conversions::{self, Failure};
+use super::restore_attempt::RestoreAttempt;
 use super::stall_detector::{Stall, WaitReason};
 use crate::{Shared, metrics, tasks};
 use spline_backup::{
@@ -31,6 +32,7 @@ impl Attempt {
         let kind = match order.work {
             Some(Work::Flatten(_)) => "flatten",
             Some(Work::Backup(_)) => "backup",
+            Some(Work::Restore(_)) => "restore",
             Some(Work::Sweep(_)) => "sweep",
             Some(Work::Verify(_)) => "verify",
             Some(Work::DeleteTier(_)) => "delete_tier",
@@ -132,6 +134,17 @@ impl Attempt {
                 Ok(pb::TaskOutcome::default())
             }
             Work::Backup(work) => self.back_up(shared, &spec.name, &store?, work).await,
+            Work::Restore(work) => {
+                let restore = RestoreAttempt {
+                    shared,
+                    attempt: self.report(),
+                    work,
+                    store: store?,
+                    store_name: &spec.name,
+                    progress: &self.progress,
+                };
+                Box::pin(restore.run()).await.map(|()| pb::TaskOutcome::default())
+            }
             Work::Sweep(work) => self.sweep(&store?, work).await.map_err(failed),
             Work::Verify(work) => {
                 self.verify(shared, &store?, spec.read_only, work).await.map_err(failed)

@@ -66,6 +66,13 @@ impl Mds {
         self.ask(pb::workers::ListColdObjects, request).await
     }
 
+    pub(super) async fn begin_restore(
+        &self,
+        request: pb::BeginRestoreRequest,
+    ) -> Result<(), Failure> {
+        self.until_heard(pb::workers::BeginRestore, request).await
+    }
+
     pub(super) async fn poll(
         &self,
         report: pb::PollWorkRequest,
@@ -74,10 +81,17 @@ impl Mds {
         self.ask(pb::workers::Poll, request).await
     }
 
-    /// Tries until a leader has heard it, so that finished work is not done again.
     pub(super) async fn finish(&self, end: pb::FinishTaskRequest) -> Result<(), Failure> {
+        self.until_heard(pb::workers::Finish, end).await
+    }
+
+    /// Tries until a leader has heard it, so that finished work is not done again.
+    async fn until_heard<M>(&self, method: M, request: M::Request) -> Result<(), Failure>
+    where
+        M: Method<Request: Clone>,
+    {
         loop {
-            match self.ask(pb::workers::Finish, end.clone()).await {
+            match self.ask(method, request.clone()).await {
                 Err(Failure::Unreachable { .. }) => tokio::time::sleep(PAUSE).await,
                 heard => return heard.map(drop),
             }

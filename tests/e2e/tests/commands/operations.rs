@@ -62,7 +62,7 @@ fn a_group_is_backed_up_and_a_backup_returns_into_its_volume() -> Result<()> {
     refuses(&dev, &restore, "protected")?;
     run(&dev, "volume set vm/a protected=false")?;
     run(&dev, "export start vm/a --force")?;
-    refuses(&dev, &restore, "volume is open")?;
+    refuses(&dev, &restore, "volume is in use")?;
     run(&dev, "export stop vm/a")?;
     qemu_io(&dev, "vm/a", &["read -P 3 1M 4k"])?;
 
@@ -72,7 +72,13 @@ fn a_group_is_backed_up_and_a_backup_returns_into_its_volume() -> Result<()> {
     qemu_io(&dev, "vm/a", &content)?;
     let snapshot = restored["snapshot"].as_str().context("a snapshot")?;
     qemu_io(&dev, snapshot, &["read -P 3 1M 4k", "read -P 5 90M 4k"])?;
-    ensure!(!run(&dev, "volume ls")?.to_string().contains("restoring"));
+    ensure!(restored["volume"]["overwrite"].is_null(), "{restored}");
+
+    run(&dev, "volume add small 8M")?;
+    let into_other = restore.replace("vm/a", "small");
+    refuses(&dev, &into_other, "vm/a with 64 MiB, and would overwrite small with 8 MiB")?;
+    ensure!(run(&dev, &format!("{into_other} --yes"))?["volume"]["size_bytes"] == 64 << 20);
+    qemu_io(&dev, "small", &["read -P 1 0 3M", "read -P 0 3M 37M", "read -P 2 40M 4k"])?;
 
     run(&dev, "backup schedule --label env=prod off")?;
     ensure!(run(&dev, "backup schedule")? == json!([]));

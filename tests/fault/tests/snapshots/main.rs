@@ -7,6 +7,7 @@ mod commands;
 mod encryption;
 mod exports;
 mod history;
+mod in_place;
 mod lost_cluster;
 mod mirrors;
 mod old_metadata;

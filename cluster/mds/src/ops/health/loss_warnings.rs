@@ -59,6 +59,18 @@ pub(super) fn warn_of_losses(condition: &mut Condition, scene: &Scene) {
     }
 }
 
+/// Warns about volumes whose overwrite has not ended.
+pub(super) fn warn_of_overwrites(condition: &mut Condition, scene: &Scene) {
+    for volume in scene.state.overwritten().filter(|it| it.trashed.is_none()).take(LINES_MAX) {
+        let text = format!(
+            "volume {} is incomplete, so it is not served and its schedules wait: {}",
+            volume.name,
+            scene.state.overwrite_advice(volume).unwrap_or_default()
+        );
+        condition.warn_about(Kind::IncompleteVolume, volume.name.to_string(), text);
+    }
+}
+
 /// Warns about pools with two replicas.
 pub(super) fn warn_of_two_replicas(condition: &mut Condition, scene: &Scene) {
     let pools = scene.state.pools();

@@ -28,17 +28,20 @@ pub(crate) enum VolumeHealth {
     LastReplica,
     /// Reads of some blocks fail.
     Damaged,
+    /// An overwrite in bulk has not ended.
+    Incomplete,
     /// Some data can be neither read nor written.
     Unavailable,
 }
 
 impl VolumeHealth {
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Healthy,
         Self::Unknown,
         Self::Degraded,
         Self::LastReplica,
         Self::Damaged,
+        Self::Incomplete,
         Self::Unavailable,
     ];
 
@@ -50,6 +53,7 @@ impl VolumeHealth {
             Self::Degraded => "degraded",
             Self::LastReplica => "last_replica",
             Self::Damaged => "damaged",
+            Self::Incomplete => "incomplete",
             Self::Unavailable => "unavailable",
         }
     }
@@ -148,7 +152,10 @@ impl VolumeSurvey {
 
     /// Only restored metadata may have lost the parent of a clone.
     fn is_all_healthy(&self, state: &MetaState) -> bool {
-        self.copysets.is_empty() && self.volumes.is_empty() && state.history() == 0
+        self.copysets.is_empty()
+            && self.volumes.is_empty()
+            && state.history() == 0
+            && state.overwritten().next().is_none()
     }
 
     /// A clone also has the health of its layers.
@@ -171,7 +178,8 @@ impl VolumeSurvey {
         let mut parents = state.layers(volume).filter_map(|layer| state.owner(layer.id.volume));
         let lacks_parent = parents.any(|it| it.lineage.layered && it.has_lost_layer());
         let of_parents = lacks_parent.then_some(VolumeHealth::Damaged);
-        of_owners.chain(of_copysets).chain(of_parents).max().unwrap_or_default()
+        let of_mark = volume.overwrite.as_ref().map(|_| VolumeHealth::Incomplete);
+        of_owners.chain(of_copysets).chain(of_parents).chain(of_mark).max().unwrap_or_default()
     }
 
     /// The higher, the more a volume needs an operator. A loss that is not accepted comes first.

@@ -20,6 +20,8 @@ impl Tasks {
         let deletion = Arc::new(backup.clone());
         self.deletions().push(Arc::downgrade(&deletion));
 
+        self.context.meta_log.read(|state| state.ensure_not_restoring(backup)).await??;
+
         let users = |state: &MetaState| {
             let pins = state.task_table().pins.values().filter(|pin| pin.backup == *backup);
             Vec::from_iter(pins.map(|pin| pin.user.clone()))

@@ -17,7 +17,7 @@ use spline_metadata::command::tasks::TaskCommand;
 use spline_metadata::keys::Filling;
 use spline_metadata::record::pools::Attributes;
 use spline_metadata::record::snapshots::{Layer, SegmentSet, SnapshotId, Source};
-use spline_metadata::record::tasks::RowId;
+use spline_metadata::record::tasks::{Address, RowId};
 use spline_metadata::record::tiers::TierMode;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::limits::SEGMENT_BYTES;
@@ -152,22 +152,9 @@ impl Tasks {
         mut clone: NewClone,
         lazy: bool,
     ) -> Result<bool, Refusal> {
-        // The cluster's id tells whose pin it is, should it be left behind.
-        let user = format!("{:.40}.{}", self.cluster(), random_id());
-        let pin = self.add(TaskCommand::Pin(address.clone(), user.clone())).await?;
-        let may_be_deleted = self.is_being_deleted(address);
+        let (pin, Reply { segments, unwritable, data_bytes, .. }) = self.pin(address).await?;
 
         let made = async {
-            // A leader of level 3 would delete a backup that has no pin.
-            let question = if self.context.meta_log.peek(MetaState::level) >= Level::WORKERS
-                && !may_be_deleted
-            {
-                Question::PinIfWritable(address.clone(), user)
-            } else {
-                Question::Pin(address.clone(), user)
-            };
-            let Reply { segments, unwritable, data_bytes, .. } =
-                self.ask(&address.store, question).await?;
             // An older worker does not tell, and the stored bytes are compressed.
             let bytes = data_bytes.unwrap_or(*stored_bytes).min(*size);
             if !lazy {
@@ -199,12 +186,37 @@ impl Tasks {
             Ok::<_, Refusal>(!unwritable.is_empty())
         };
         let made = made.await;
+        self.release_on_error(pin, made).await
+    }
 
-        if made.is_err() {
+    /// Logs a pin, and has it written to the store. Returns its row, and the store's reply.
+    pub(super) async fn pin(&self, address: &Address) -> Result<(RowId, Reply), Refusal> {
+        // The cluster's id tells whose pin it is, should it be left behind.
+        let user = format!("{:.40}.{}", self.cluster(), random_id());
+        let pin = self.add(TaskCommand::Pin(address.clone(), user.clone())).await?;
+        let may_be_deleted = self.is_being_deleted(address);
+
+        // A leader of level 3 would delete a backup that has no pin.
+        let level = self.context.meta_log.peek(MetaState::level);
+        let question = if level >= Level::WORKERS && !may_be_deleted {
+            Question::PinIfWritable(address.clone(), user)
+        } else {
+            Question::Pin(address.clone(), user)
+        };
+        let reply = self.ask(&address.store, question).await;
+        Ok((pin, self.release_on_error(pin, reply).await?))
+    }
+
+    pub(super) async fn release_on_error<T>(
+        &self,
+        pin: RowId,
+        result: Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        if result.is_err() {
             // If this fails too, or the call is dropped, the upkeep releases it.
             let _ = self.log(TaskCommand::Release(pin)).await;
         }
-        made
+        result
     }
 
     fn require_room_to_restore(&self, clone: &NewClone, bytes: u64) -> Result<(), Refusal> {

@@ -193,6 +193,9 @@ impl Tasks {
             let row = row().await?;
             let from = self.context.meta_log.peek(|state| state.deletable_from(id));
             for backup in row.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
+                if self.context.meta_log.peek(|state| state.is_kept_for_restore(backup)) {
+                    continue;
+                }
                 let (details, delete) =
                     ([("id", &*backup.id), ("store", &store)], Question::Delete(backup.clone()));
                 audit::unasked(

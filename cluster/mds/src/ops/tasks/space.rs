@@ -59,7 +59,7 @@ impl Tasks {
         task: &Task,
         now: Instant,
     ) -> Option<String> {
-        let (context, clone) = (&self.context, clone_of(state, task)?);
+        let (context, clone) = (&self.context, filled_by(state, task)?);
         let paused = context.worker_registry().task_space.paused_at(id);
         if let Some(at) = paused {
             return room::why_none(context, state, clone).or_else(|| {
@@ -86,7 +86,7 @@ impl Tasks {
     /// Whether no worker may get a task now, by [`Self::note_waits`], or because its need is not
     /// known yet.
     pub(super) fn lacks_space(&self, state: &MetaState, id: RowId, task: &Task) -> bool {
-        let Some(clone) = clone_of(state, task) else { return false };
+        let Some(clone) = filled_by(state, task) else { return false };
         let (topology, now) = (self.context.topology(), Instant::now());
         let is_unknown = task.attempt == 0
             && state.layers(clone).any(|it| awaits_usage(state, &topology, it.id.volume, now));
@@ -130,7 +130,7 @@ impl Tasks {
         let table = state.task_table();
         let is_in_the_way = |attempt: &Attempt| {
             let copies = self.context.worker_registry().progress(*attempt).sent > 0;
-            let clone = table.attempted(*attempt).and_then(|task| clone_of(state, task));
+            let clone = table.attempted(*attempt).and_then(|task| filled_by(state, task));
             copies
                 && clone.is_some_and(|it| room::of_volume(&self.context, state, it).is_nearly_full)
         };
@@ -213,10 +213,15 @@ impl Tasks {
     }
 }
 
-/// The volume of a flatten.
+/// The volume of a flatten, or of a restore in place that has begun to write.
 fn clone_of<'a>(state: &'a MetaState, task: &Task) -> Option<&'a Volume> {
-    let Work::Flatten(id) = task.work else { return None };
-    state.volume(id)
+    match &task.work {
+        Work::Flatten(id) => state.volume(*id),
+        Work::Restore(restore) => state
+            .volume(restore.volume)
+            .filter(|it| it.marked_restore().is_some_and(|it| it.needed_bytes.is_some())),
+        _ => None,
+    }
 }
 
 fn advice_to_force(clone: &Volume) -> String {

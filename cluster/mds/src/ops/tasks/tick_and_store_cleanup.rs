@@ -91,8 +91,10 @@ impl Tasks {
                 let by_latest = set_of(task_table.due(clock.latest_ms));
                 due.retain(|id| by_latest.contains(id));
             }
-            // After a loss, new copies would take the place of the good ones.
-            let is_paused = |it: &Volume| it.trashed.is_some() || it.unaccepted_loss().is_some();
+            // After a loss or a part of an overwrite, new copies would replace the good ones.
+            let is_paused = |it: &Volume| {
+                it.trashed.is_some() || it.unaccepted_loss().is_some() || it.overwrite.is_some()
+            };
             due.retain(|id| !state.owner(task_table.schedules[id].volume).is_some_and(is_paused));
             stores
                 .into_iter()

@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use spline_fault::shell::{Shell, ensure_refusal};
-use spline_fault::{retry, volume_io};
+use spline_fault::volume_io;
 use spline_harness::nbd::Kind;
 use spline_harness::{Ceph, rounds, seed};
 use std::ops::Range;
@@ -110,7 +110,13 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
 
     let broken = begin(sh, "volume load - vm1", &diff[..diff.len() / 4])?.wait_with_output()?;
     ensure_refusal(&broken, 1, "load it again")?;
-    // A guest changes a byte: in a record that was written, in one that was not, and beside them.
+    assert_eq!(sh.json("volume info vm1")?["health"], "incomplete");
+    for line in ["snapshot create vm1@half", "clone vm1 half", "volume save vm1 half"] {
+        sh.refuses(line, 1, "snapshot rollback vm1@a")?;
+    }
+    sh.script("spline snapshot rollback vm1@a --yes")?;
+
+    // A guest changes a byte: in two records, and beside them.
     for offset in [30_000, 900_000, 33_001] {
         let mut content = volume_io::content(&sh.0, "vm1")?;
         let before = std::mem::replace(&mut content[offset], 9);
@@ -122,16 +128,11 @@ fn a_diff_goes_on_after_its_own_writes_and_no_others() -> anyhow::Result<()> {
         );
         volume_io::write(&sh.0, "vm1", offset as u64, &[before])?;
     }
-    // As if a write under way had been torn, and later ones had arrived.
-    volume_io::write(&sh.0, "vm1", 30_000, &[1; 100])?;
     for (signal, quarters) in [(Signal::INT, 2), (Signal::KILL, 3)] {
         let load = begin(sh, "volume load - vm1", &diff[..diff.len() * quarters / 4])?;
-        let arrived = format!(
-            "spline volume save vm1 now --overwrite; cmp -n {} now model",
-            quarters * 340_000
-        );
-        sh.until("volume info vm1", |volume| !volume["session"].is_null())?;
-        retry("a part to be written", || sh.script(&arrived))?;
+        sh.until("volume info vm1", |volume| {
+            !volume["session"].is_null() && volume["overwrite"]["snapshot"] == "vm1@a"
+        })?;
         if signal == Signal::INT {
             sh.refuses("volume load diff vm1", 5, "by=load:")?;
         }
