@@ -50,21 +50,21 @@ pub struct Acceptor {
     own: PendingPool,
     confined: ConfinedHosts,
     handshakes: Arc<Mutex<RateLimit>>,
-    /// Whether the kernel never names the users of connections.
-    is_blind: bool,
     addresses: (Instant, Vec<IpAddr>),
 }
 
 impl Acceptor {
-    /// Guards `listener`. If the kernel does not name the users of connections, all local callers
-    /// count as this process's user: refusing the cluster's own processes would stop the cluster.
+    /// Guards `listener`. A caller of this host whose user the kernel does not name is refused,
+    /// unless it speaks TLS.
     pub fn new(listener: TcpListener, trust: Trust) -> Self {
-        let is_blind = socket_owner::never_tells();
-        if is_blind {
+        if !trust.is_simulated()
+            && let Err(error) = listener.local_addr().and_then(socket_owner::listener_at)
+        {
             tracing::warn!(
-                "kernel does not tell who owns TCP connections, so every user of this host may \
-                 change volumes; does the service's unit forbid AF_NETLINK (restart it after a \
-                 change), or does the kernel lack tcp_diag?"
+                %error,
+                "cannot tell who owns TCP connections, so callers on this host are refused unless \
+                 they use TLS; allow AF_NETLINK in the service's unit and load the module \
+                 tcp_diag, or mount /proc"
             );
         }
         // If this fails, the socket keeps the backlog that it has.
@@ -79,7 +79,6 @@ impl Acceptor {
             own: PendingPool::new(pending_pool::OWN),
             confined: ConfinedHosts::new(ConnectionLimits::OF_CALLS),
             handshakes: Arc::new(Mutex::new(RateLimit::per_second(HANDSHAKES_PER_SECOND))),
-            is_blind,
             addresses: (Instant::now(), socket_owner::addresses()),
         }
     }
@@ -175,7 +174,7 @@ impl Acceptor {
     fn source(&mut self, here: SocketAddr, there: SocketAddr) -> Source {
         if !socket_owner::is_loop(here, there) && !self.is_ours(there.ip()) {
             Source::Remote(there.ip())
-        } else if self.is_blind {
+        } else if self.trust.is_simulated() {
             Source::User(socket_owner::own_user())
         } else {
             socket_owner::user_of(there, here).ok().flatten().map_or(Source::Unnamed, Source::User)

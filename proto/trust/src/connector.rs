@@ -71,8 +71,35 @@ impl Trust {
     }
 
     /// What is known of a server that is spoken to in plain text.
-    pub fn plain_server(address: SocketAddr) -> Peer {
-        Peer { address, kind: plain_kind(address, socket_owner::is_own(address)) }
+    pub fn plain_server(&self, address: SocketAddr) -> Peer {
+        let kind = self.plain_kind(address, None, socket_owner::is_own(address));
+        Peer { address, kind: kind.unwrap_or(PeerKind::Nobody) }
+    }
+
+    /// Who serves at `there` without TLS. The kernel knows that only on this host, and not if it
+    /// forwards the port elsewhere. `here` is this end of a connection with that server.
+    fn plain_kind(
+        &self,
+        there: SocketAddr,
+        here: Option<SocketAddr>,
+        is_local: bool,
+    ) -> io::Result<PeerKind> {
+        if !is_local {
+            return Ok(PeerKind::Plain);
+        }
+        if self.is_simulated() {
+            return Ok(PeerKind::Local(socket_owner::own_user()));
+        }
+
+        let user = match (socket_owner::listener_at(there), here) {
+            // The server may have accepted the connection, and closed its listener.
+            (Ok(None), Some(here)) => socket_owner::user_of(there, here),
+            (found, _) => found,
+        };
+        let user = user.map_err(|error| {
+            io::Error::other(format!("cannot tell which user listens at {there}: {error}"))
+        })?;
+        Ok(user.map_or(PeerKind::Plain, PeerKind::Local))
     }
 
     /// Speaks TLS with the server at `address` through a pipe. Whoever carries the pipe's bytes can
@@ -115,7 +142,8 @@ impl Trust {
             return self.secure(Carrier::Tcp(tcp), address, expected, own).await;
         }
 
-        let stream = Stream::plain(tcp, here, Peer { address, kind: plain_kind(there, is_local) });
+        let kind = self.plain_kind(there, Some(here), is_local)?;
+        let stream = Stream::plain(tcp, here, Peer { address, kind });
         if matches!(security, Security::PlainForNow) {
             self.watch(&stream, Basis::PlainTo);
         }
@@ -170,12 +198,6 @@ pub async fn connect_to_join(address: SocketAddr, token: &Token) -> io::Result<S
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     made.map(|(stream, _)| stream)
-}
-
-/// Who listens at an address without TLS. The kernel knows that only on this host.
-fn plain_kind(address: SocketAddr, is_local: bool) -> PeerKind {
-    let user = is_local.then(|| socket_owner::listener_at(address)).flatten();
-    user.map_or(PeerKind::Plain, PeerKind::Local)
 }
 
 async fn open(address: SocketAddr) -> io::Result<TcpStream> {

@@ -36,6 +36,7 @@ mod refusal;
 mod second_connection;
 mod site;
 pub mod socket_owner;
+mod socket_table;
 mod stream;
 mod stream_canceller;
 mod tenant;

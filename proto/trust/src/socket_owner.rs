@@ -1,13 +1,15 @@
 //! Finds the owner of the other end of a TCP connection, if it is on this host: sock_diag(7).
 //!
 //! Called by the acceptor, and for connections to this host. The kernel answers at once, so nothing
-//! here blocks.
+//! here blocks. Without sock_diag it reads the tables of `/proc`. Without both, nobody is known.
 
+use crate::socket_table::{self, ESTABLISHED, SocketInfo};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// `struct nlmsghdr` of a query: length, type SOCK_DIAG_BY_FAMILY, flag NLM_F_REQUEST.
 const HEADER_BYTES: usize = 16;
@@ -17,15 +19,10 @@ const REQUEST: u16 = 1;
 const QUESTION_BYTES: usize = HEADER_BYTES + 56;
 /// Bytes of an answer that are used: its header and `struct inet_diag_msg`.
 const ANSWER_BYTES: usize = HEADER_BYTES + 72;
-/// State of a connection that neither end has closed.
-const ESTABLISHED: u8 = 1;
 
-/// A socket, as the kernel describes it.
-struct SocketInfo {
-    state: u8,
-    uid: u32,
-    inode: u32,
-}
+/// Whether sock_diag has ever found a socket. A kernel without `tcp_diag` answers each query as if
+/// there were no such socket.
+static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
 
 /// The user who owns the socket at `end` of a connection with `other`; `None` if there is none on
 /// this host. Only counts established sockets that a process still holds: what the kernel keeps of
@@ -40,38 +37,15 @@ pub fn user_of(end: SocketAddr, other: SocketAddr) -> io::Result<Option<u32>> {
         .map(|socket| socket.uid))
 }
 
-/// Checks that the kernel answers such queries.
-///
-/// # Errors
-/// If it offers no netlink socket for them, or does not find a socket that exists.
-pub fn tells() -> io::Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let found = find(listener.local_addr()?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
-    found.map(drop).ok_or_else(|| io::ErrorKind::Unsupported.into())
-}
-
-/// Whether the kernel never answers. A shortage of descriptors or memory passes, and must not make
-/// all users trusted.
-pub(crate) fn never_tells() -> bool {
-    use rustix::io::Errno;
-    let passing =
-        [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRINUSE, Errno::AGAIN];
-    tells().is_err_and(|error| {
-        Errno::from_io_error(&error).is_none_or(|errno| !passing.contains(&errno))
-    })
-}
-
-/// The user who listens at an address of this host.
-pub(crate) fn listener_at(address: SocketAddr) -> Option<u32> {
+/// The user who listens at an address of this host; `None` if nobody does.
+pub(crate) fn listener_at(address: SocketAddr) -> io::Result<Option<u32>> {
     let any: IpAddr = if address.ip().to_canonical().is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    match find(address, (any, 0).into()) {
-        Ok(Some(socket)) if socket.inode != 0 => Some(socket.uid),
-        _ => never_tells().then(own_user),
-    }
+    let found = find(address, (any, 0).into())?;
+    Ok(found.filter(|socket| socket.inode != 0).map(|socket| socket.uid))
 }
 
 pub(crate) fn own_user() -> u32 {
@@ -96,6 +70,16 @@ pub(crate) fn is_own(address: SocketAddr) -> bool {
 }
 
 fn find(end: SocketAddr, other: SocketAddr) -> io::Result<Option<SocketInfo>> {
+    let answer = query(end, other);
+    if matches!(answer, Ok(Some(_))) {
+        HAS_ANSWERED.store(true, Relaxed);
+    } else if !HAS_ANSWERED.load(Relaxed) {
+        return socket_table::find(end, other);
+    }
+    answer
+}
+
+fn query(end: SocketAddr, other: SocketAddr) -> io::Result<Option<SocketInfo>> {
     let flags = SocketFlags::CLOEXEC;
     let kernel =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(netlink::SOCK_DIAG))?;

@@ -79,6 +79,11 @@ impl Trust {
         Self(Arc::new(Shared { declared: Some(declared), ..Shared::default() }))
     }
 
+    /// The simulation has one user, and its sockets are not the kernel's.
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.0.declared.is_some()
+    }
+
     /// `None` outside of the simulation.
     pub(crate) fn simulated_peer(&self, from: IpAddr) -> Option<PeerKind> {
         let host = self.0.declared.as_ref()?.get(&from);

@@ -62,7 +62,7 @@ pub(crate) async fn connect(
     // It ends with the pipe, whose user learns of that.
     tokio::spawn(async move { drop(forward(&sender, receiver, far, false).await) });
     if is_plain {
-        check_server(&trust, &Trust::plain_server(target.addr), role, target.greeting.to.id)
+        check_server(&trust, &trust.plain_server(target.addr), role, target.greeting.to.id)
             .map_err(|reason| WireError::Impostor { reason })?;
         let (read, write) = tokio::io::split(near);
         let (sender, receiver) = connection::split(read, write).await?;
