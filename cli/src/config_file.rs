@@ -1,7 +1,7 @@
 //! Writes configs and units for services, which may read them at any time.
 
 use serde::de::DeserializeOwned;
-use spline_atomic_file::{Mode, Options, Owner, replace_durably};
+use spline_atomic_file::{Mode, Options, Owner, links, replace_durably};
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -20,7 +20,10 @@ pub(crate) fn replace_shared(path: &Path, text: &str) -> std::io::Result<()> {
 
 /// As [`replace`], but a file that exists keeps its owner and its mode.
 pub(crate) fn edit(path: &Path, text: &str) -> std::io::Result<()> {
-    let Ok(path) = path.canonicalize() else { return replace(path, text) };
+    if !path.exists() {
+        return replace(path, text);
+    }
+    let path = links::follow(path)?;
     let (found, new) = (path.metadata()?, path.with_added_extension("new"));
     let owner = Some(Owner { uid: found.uid(), gid: found.gid() });
     let options = Options { mode: Mode::Exact(found.mode() & 0o777), owner, temporary: Some(&new) };

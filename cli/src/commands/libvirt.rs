@@ -25,6 +25,8 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use disks::Disk;
 use domain_xml::DomainXml;
+use spline_atomic_file::links;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -104,7 +106,9 @@ impl Hook {
             return Ok(());
         }
         match self.operation.as_str() {
-            "migrate" => Ok(std::fs::write(self.file("incoming")?, &self.domain)?),
+            "migrate" => {
+                Ok(links::create(&self.file("incoming")?)?.write_all(self.domain.as_bytes())?)
+            }
             "restore" => self.take_note().map(drop),
             "prepare" => self.prepare(&disks),
             "started" | "reconnect" => self.follow(&xml, &disks),
@@ -126,7 +130,7 @@ impl Hook {
     fn take_note(&self) -> anyhow::Result<bool> {
         let path = self.file("incoming")?;
         let Ok(note) = path.metadata() else { return Ok(false) };
-        std::fs::remove_file(path)?;
+        links::remove_file(&path)?;
         Ok(note.modified()?.elapsed().is_ok_and(|age| age < PREPARE_LIMIT))
     }
 

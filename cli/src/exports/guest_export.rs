@@ -16,6 +16,7 @@ use crate::ui::exit_status::Refusal;
 use crate::ui::wait::Wait;
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use spline_atomic_file::links;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -238,7 +239,7 @@ pub(crate) fn own_dir(runtime_dir: &Path) -> anyhow::Result<PathBuf> {
 /// time limit.
 fn lock(volume: &str, runtime_dir: &Path) -> anyhow::Result<File> {
     let path = own_dir(runtime_dir)?.join(files::plain(volume) + ".lock");
-    let file = File::options().create(true).append(true).mode(0o600).open(&path);
+    let file = links::open(File::options().create(true).append(true).mode(0o600), &path);
     let file = file
         .with_context(|| format!("can not lock the export, use sudo: path={}", path.display()))?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;

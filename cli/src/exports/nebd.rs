@@ -11,7 +11,7 @@ pub(crate) mod status;
 use crate::exports::nbd_client::NbdAddress;
 use crate::ui::wait::{LOOK_EVERY, Wait};
 use anyhow::{Context, bail};
-use rustix::fs::{Mode, OFlags};
+use spline_atomic_file::links;
 use spline_nbd_device::Device;
 use spline_process::unix_listener::is_listened_on;
 use status::{ExportStatus, Kind};
@@ -19,6 +19,7 @@ use std::fmt;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -149,10 +150,9 @@ impl NebdSpec {
     /// If this user may not write to it.
     pub(crate) fn open_log(&self) -> anyhow::Result<File> {
         // Every nebd may write to the directory, so this follows no link and waits for no pipe.
-        let flags =
-            OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let log = rustix::fs::open(&self.log, flags | OFlags::CLOEXEC, Mode::from(LOG_MODE))
-            .map(File::from);
+        let mut options = File::options();
+        options.create(true).append(true).mode(LOG_MODE);
+        let log = links::open(options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK), &self.log);
         log.with_context(|| format!("can not write the log of nebd: path={}", self.log.display()))
     }
 

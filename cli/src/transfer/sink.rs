@@ -11,6 +11,7 @@ use crate::ui::output::WrongUsage;
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use spline_atomic_file::links::{self, Pinned};
 use spline_atomic_file::sync_directory;
 use spline_types::limits::EIGHTH_BYTES;
 use std::fs::{self, File};
@@ -38,7 +39,9 @@ pub(super) struct Sink {
 /// A file under a provisional name, which is removed when this is dropped.
 pub(super) struct PartialFile {
     path: PathBuf,
-    target: PathBuf,
+    target: Pinned,
+    /// The target, for people.
+    shown: PathBuf,
     overwrite: bool,
 }
 
@@ -52,6 +55,12 @@ impl Sink {
         let mut options = File::options();
         let mut partial = None;
         options.write(true);
+        let unwritable = || format!("can not write: path={}", path.display());
+        let open_existing = |flags: i32| {
+            let target = links::follow(path)?;
+            let flags = if target.is_protected() { flags } else { flags | libc::O_NOFOLLOW };
+            File::options().write(true).custom_flags(flags).open(&target)
+        };
         let (kind, file) = match fs::metadata(path).ok().map(|found| found.file_type()) {
             _ if path == STANDARD => {
                 (Kind::Stream, io::stdout().as_fd().try_clone_to_owned().map(File::from))
@@ -66,19 +75,18 @@ impl Sink {
                 )))
             }
             Some(found) if !found.is_file() && !found.is_block_device() => {
-                (Kind::Stream, options.open(path))
+                (Kind::Stream, open_existing(0))
             }
             _ if !overwrite && path.symlink_metadata().is_ok() => bail!(exists(path)),
             // With this flag the kernel refuses a device that is mounted.
-            Some(found) if found.is_block_device() => {
-                (Kind::Device, options.custom_flags(libc::O_EXCL).open(path))
-            }
+            Some(found) if found.is_block_device() => (Kind::Device, open_existing(libc::O_EXCL)),
             _ => {
-                let target = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+                let target = links::follow(path).with_context(unwritable)?;
+                let shown = std::path::absolute(path)?;
                 let path = target.with_file_name(format!("spline-{}.partial", unique()));
                 // A guest's disk has its secrets.
                 let file = options.create_new(true).mode(0o600).open(&path);
-                partial = file.is_ok().then(|| PartialFile { path, target, overwrite });
+                partial = file.is_ok().then(|| PartialFile { path, target, shown, overwrite });
                 (Kind::File, file)
             }
         };
@@ -89,7 +97,7 @@ impl Sink {
                 path.display()
             )));
         }
-        let file = file.with_context(|| format!("can not write: path={}", path.display()))?;
+        let file = file.with_context(unwritable)?;
         ensure!(
             !file.is_terminal(),
             WrongUsage("will not write an image to a terminal, name a file or use a pipe".into())
@@ -160,19 +168,19 @@ impl PartialFile {
     /// asked for.
     pub(super) fn publish(self) -> anyhow::Result<()> {
         let flags = if self.overwrite { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-        let renamed = match renameat_with(CWD, &self.path, CWD, &self.target, flags) {
+        let renamed = match renameat_with(CWD, &self.path, CWD, &*self.target, flags) {
             // NFS and others do not know the flag.
             Err(Errno::INVAL) if self.target.symlink_metadata().is_err() => {
-                rustix::fs::rename(&self.path, &self.target)
+                rustix::fs::rename(&self.path, &*self.target)
             }
-            Err(Errno::INVAL | Errno::EXIST) => bail!(exists(&self.target)),
+            Err(Errno::INVAL | Errno::EXIST) => bail!(exists(&self.shown)),
             renamed => renamed,
         };
         let sync = |()| self.target.parent().map_or(Ok(()), sync_directory);
         renamed
             .map_err(io::Error::from)
             .and_then(sync)
-            .with_context(|| format!("can not write: path={}", self.target.display()))
+            .with_context(|| format!("can not write: path={}", self.shown.display()))
     }
 }
 

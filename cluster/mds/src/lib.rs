@@ -29,7 +29,7 @@ pub mod storage;
 
 pub use config::{CarrierUse, Config};
 pub use node::Retired;
-pub use node::restore::owner::keep_owner;
+pub use node::restore::owner::{ensure_no_foreign_links, keep_owner};
 pub use node::restore::{Restore, Source};
 pub use ops::hosts::own_certificate::trust_for;
 

@@ -126,6 +126,8 @@ fn run(flags: &Flags) -> anyhow::Result<()> {
     if let Some(Action::Restore { copy, key, up_to_date, go_back, ignore_silent, .. }) =
         &flags.action
     {
+        let paths = [Some(&*config.data_dir), copy.as_deref(), key.as_deref()];
+        spline_mds::ensure_no_foreign_links(paths.into_iter().flatten())?;
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let source = match copy.as_deref() {
             Some(dir) if *up_to_date => Source::UpToDate(dir),

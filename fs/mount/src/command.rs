@@ -253,7 +253,8 @@ fn find(name: &str, dir: PathBuf, options: &Options) -> anyhow::Result<Mount> {
     let trust_dir = options.trust_dir.clone().or(variable("SPLINE_TRUST_DIR").map(PathBuf::from));
     let trust_dir = outside(&trust_dir.unwrap_or_else(|| spline_trust::DEFAULT_DIR.into()))?;
     let open_log = |path: &Path| {
-        pair::open_log(&outside(path)?)
+        outside(path)?;
+        pair::open_log(path)
             .with_context(|| format!("can not open the log: path={}", path.display()))?;
         // Now it exists, so symbolic links are resolved.
         outside(path)

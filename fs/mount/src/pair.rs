@@ -8,6 +8,7 @@ use crate::memfd::Memfd;
 use crate::sys;
 use anyhow::Context;
 use clap::{Args, Parser, ValueEnum};
+use spline_atomic_file::links;
 use spline_files::{DirectoryPath, Ino};
 use spline_process::{logs, standard_streams};
 use std::ffi::{OsStr, OsString};
@@ -208,7 +209,7 @@ pub(crate) fn running_at(dir: &Path) -> Option<Mount> {
 }
 
 pub(crate) fn open_log(path: &Path) -> io::Result<OwnedFd> {
-    File::options().create(true).append(true).open(path).map(OwnedFd::from)
+    links::open(File::options().create(true).append(true), path).map(OwnedFd::from)
 }
 
 /// Drops messages rather than wait: the receiver may be writing to this mount.

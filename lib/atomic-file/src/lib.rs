@@ -1,6 +1,9 @@
 //! Replaces a file as a whole, creates private files, and syncs directories. All calls block.
 //!
-//! Uses only std, whose calls the simulation intercepts. Must never know: what a file holds.
+//! Uses only the C library, whose calls the simulation intercepts. Must never know: what a file
+//! holds.
+
+pub mod links;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -67,9 +70,10 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 /// Those of the file system. The old file then stays as it is.
 pub fn replace(path: &Path, bytes: &[u8], options: Options<'_>) -> io::Result<()> {
     let usual = path.with_added_extension("new");
-    let temporary = options.temporary.unwrap_or(&usual);
+    let temporary = &*links::pin(options.temporary.unwrap_or(&usual))?;
+    let path = links::pin(path)?;
 
-    let written = write(temporary, bytes, options).and_then(|()| fs::rename(temporary, path));
+    let written = write(temporary, bytes, options).and_then(|()| fs::rename(temporary, &path));
     written.inspect_err(|_| drop(fs::remove_file(temporary)))
 }
 

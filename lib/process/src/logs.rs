@@ -27,6 +27,7 @@ mod repeats;
 use crate::environment;
 use anyhow::Context;
 use formatter::{LimitedFormatter, Limiter};
+use spline_atomic_file::links;
 use std::fs::File;
 use std::io::IsTerminal;
 use std::os::unix::fs::OpenOptionsExt;
@@ -78,7 +79,7 @@ pub fn init(process: &str, json: bool) -> anyhow::Result<()> {
 /// As [`init`], and if the file can not be opened.
 pub fn init_to_file(process: &str, path: &Path, default: &str) -> anyhow::Result<()> {
     // The log of a metadata server repeats the audit log.
-    let file = File::options().create(true).append(true).mode(0o600).open(path);
+    let file = links::open(File::options().create(true).append(true).mode(0o600), path);
     let file = file.with_context(|| format!("can not open the log: path={}", path.display()))?;
     let (filter, strange) = filter(default)?;
     let builder = builder(&filter).with_ansi(false);

@@ -5,7 +5,8 @@
 use crate::watchdog::Watchdog;
 use crate::{environment, logs};
 use sd_notify::NotifyState;
-use std::io;
+use spline_atomic_file::links;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// A pid file that is written under a temporary name. Dropping it removes the file, under either
@@ -26,7 +27,7 @@ impl PidFile {
         let mut partial = path.as_os_str().to_owned();
         partial.push(".new");
         let file = Self { path: path.to_owned(), partial: partial.into() };
-        std::fs::write(&file.partial, format!("{}\n", std::process::id()))?;
+        writeln!(links::create(&file.partial)?, "{}", std::process::id())?;
         Ok(file)
     }
 

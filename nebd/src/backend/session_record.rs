@@ -17,6 +17,7 @@ use crate::config::ExportSettings;
 use crate::sys::file::open_plain;
 use crate::sys::random::random_instance;
 use anyhow::Context;
+use spline_atomic_file::links;
 use spline_export::record::{self, Details, KnownSession, LastWelcome, Record};
 use spline_export::status::{self, Kind, Turn};
 use spline_link::{Accepted, FEATURE_FIRST_LINK, FEATURE_WAITS, Hello, Identity, Mode, Welcome};
@@ -366,14 +367,14 @@ fn create(path: &Path, other: &Path, state: &RecordState) -> io::Result<File> {
 fn replace(path: &Path, state: &RecordState, flags: i32) -> io::Result<File> {
     let partial = path.with_added_extension("new");
     remove_if_there(&partial)?;
-    let file = File::options().write(true).create_new(true).custom_flags(flags).open(&partial)?;
+    let file = File::options().write(true).create_new(true).custom_flags(flags).open(links::pin(&partial)?)?;
     state.write(&file)?;
-    std::fs::rename(&partial, path)?;
+    std::fs::rename(links::pin(&partial)?, links::pin(path)?)?;
     Ok(file)
 }
 
 fn remove_if_there(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
+    match links::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

@@ -9,6 +9,7 @@
 use crate::sys::file::open_plain;
 use anyhow::{Context, bail};
 use rustix::fs::FlockOperation;
+use spline_atomic_file::links;
 use spline_export::status::{self, Kind, State, Status, Turn};
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -56,14 +57,14 @@ impl StatusFile {
         // start at the same time, only one takes it.
         match open_plain(File::options().read(true), path) {
             Ok(old) if !lock(&old)? => {
-                let _ = std::fs::remove_file(&partial);
+                let _ = links::remove_file(&partial);
                 bail!(taken);
             }
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
         file.set_len(0)?;
-        std::fs::rename(&partial, path)?;
+        std::fs::rename(links::pin(&partial)?, links::pin(path)?)?;
         Ok(Self { path: path.to_owned(), file, metrics: None, content: None, bytes: 0 })
     }
 

@@ -5,6 +5,7 @@
 
 use anyhow::{Context, ensure};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
+use spline_atomic_file::{Owner, links};
 use std::ffi::{CStr, CString};
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
@@ -64,7 +65,7 @@ impl Account {
         }
         for file in files {
             // Symbolic links are not followed, because anybody may write to the directory.
-            match std::os::unix::fs::lchown(file, Some(self.uid), Some(self.gid)) {
+            match links::chown(file, Owner { uid: self.uid, gid: self.gid }) {
                 Err(error) if error.kind() != ErrorKind::PermissionDenied => {
                     return Err(error)
                         .with_context(|| format!("change the owner of {}", file.display()));

@@ -6,11 +6,11 @@
 
 use crate::private_files;
 use crate::{Credentials, HostKey, TrustError};
-use spline_atomic_file::{Owner, sync_directory};
+use spline_atomic_file::{Owner, links, sync_directory};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The default of `trust_dir`.
@@ -66,7 +66,7 @@ impl HostDir {
     pub fn store(&self, credentials: &Credentials) -> Result<(), TrustError> {
         private_files::replace(&self.file(), credentials.encode().as_bytes(), self.prepare()?)?;
         // If it stays, `next_key` sees that it is in use.
-        let _ = fs::remove_file(self.0.join(NEXT_KEY));
+        let _ = links::remove_file(&self.0.join(NEXT_KEY));
         Ok(())
     }
 
@@ -94,7 +94,9 @@ impl HostDir {
     pub fn try_lock(&self) -> Result<Option<HostLock>, TrustError> {
         let path = self.0.join(LOCK);
         let opened = match private_files::create(&path, self.prepare()?, private_files::PRIVATE) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::open(&path),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                links::open(File::options().read(true), &path)
+            }
             created => created,
         };
         let file = opened.map_err(TrustError::file(&path))?;
@@ -128,7 +130,7 @@ impl HostDir {
 
     /// The recorded metadata servers; empty if there are none.
     pub fn servers(&self) -> Vec<String> {
-        let lines = fs::read_to_string(self.0.join(SERVERS)).unwrap_or_default();
+        let lines = links::read_to_string(&self.0.join(SERVERS)).unwrap_or_default();
         lines.split_whitespace().map(str::to_owned).collect()
     }
 
@@ -150,13 +152,12 @@ impl HostDir {
         let parent = private_files::parent(&self.0);
         let prepare = || {
             fs::create_dir_all(parent)?;
-            match DirBuilder::new().mode(0o755).create(&self.0) {
+            match DirBuilder::new().mode(0o755).create(links::pin(&self.0)?) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
                 Ok(()) => {
                     if is_root {
-                        let owner = servers_user(owner_of(parent)?);
-                        lchown(&self.0, Some(owner.uid), Some(owner.gid))?;
+                        links::chown(&self.0, servers_user(owner_of(parent)?))?;
                     }
                     sync_directory(parent)?;
                 }

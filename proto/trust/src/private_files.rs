@@ -1,8 +1,8 @@
 //! Small private files that are replaced as a whole. Blocks. Must not know what they hold.
 
 use crate::TrustError;
-use spline_atomic_file::{Mode, Options, Owner, replace_durably};
-use std::fs::{self, File};
+use spline_atomic_file::{Mode, Options, Owner, links, replace_durably};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::Path;
@@ -12,7 +12,7 @@ pub(crate) const PRIVATE: u32 = 0o600;
 
 /// The text of a file; `None` if there is none.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, TrustError> {
-    match fs::read(path) {
+    match links::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(TrustError::file(path)(error)),
@@ -35,7 +35,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], owner: Option<Owner>) -> Result
 
 /// Creates a file that does not exist, not even as a link.
 pub(crate) fn create(path: &Path, owner: Option<Owner>, mode: u32) -> io::Result<File> {
-    let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    let file = File::options().write(true).create_new(true).mode(mode).open(links::pin(path)?)?;
     if let Some(owner) = owner {
         fchown(&file, Some(owner.uid), Some(owner.gid))?;
     }

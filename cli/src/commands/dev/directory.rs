@@ -8,6 +8,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::links;
 use spline_atomic_file::{Options, replace};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -90,7 +91,7 @@ impl DevDir {
              left from spline dev: dir={shown}"
         );
 
-        let lock = File::create(root.join("lock"))?;
+        let lock = links::create(&root.join("lock"))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!(
                 "another spline dev runs in this directory, stop it or choose another with --dir: \

@@ -6,6 +6,7 @@ use crate::setup::program::{self, LOOK_LIMIT};
 use spline_admin::cluster::{Chunkserver, ClusterStatus, Copyset};
 use spline_admin::states::{CopysetState, ServerState, WarningKind};
 use spline_admin::{Error, MdsClient};
+use spline_atomic_file::links;
 use spline_chunkserver::data_dir::{IDENTITY, Identity};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -56,7 +57,7 @@ impl FormerUse {
     pub(super) fn of_directory(dir: &Path) -> Self {
         let mut found = Self::default();
         for file in identity_files() {
-            match std::fs::read(dir.join(file)) {
+            match links::read(&dir.join(file)) {
                 Ok(bytes) => found.add(&bytes),
                 Err(error) => found.is_uncertain |= error.kind() != ErrorKind::NotFound,
             }

@@ -8,8 +8,9 @@ use crate::flags::Global;
 use crate::setup::program::{self, LOOK_LIMIT};
 use crate::setup::steps::CONFIG_DIR;
 use anyhow::{Context, ensure};
+use spline_atomic_file::{Mode, Options, replace};
 use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 const QUESTIONS: [&str; 10] = [
@@ -45,10 +46,10 @@ pub(super) fn ensure_possible(path: &Path) -> anyhow::Result<()> {
 }
 
 pub(super) async fn write(path: &Path, findings: &Findings, global: &Global) -> anyhow::Result<()> {
-    // Beside the file, so that it can be renamed when it is whole.
-    let work = std::path::absolute(path)?.with_added_extension(std::process::id().to_string());
+    // Not beside the file, where another user may be able to exchange the directory.
+    let work = std::env::temp_dir().join(format!("spline-bundle-{:016x}", rand::random::<u64>()));
     let made = DirBuilder::new().mode(0o700).create(&work);
-    made.with_context(|| format!("can not write the bundle: path={}", path.display()))?;
+    made.with_context(|| format!("can not write the bundle: path={}", work.display()))?;
 
     let written = async {
         collect(&work.join("spline-bundle"), findings, global).await?;
@@ -59,8 +60,9 @@ pub(super) async fn write(path: &Path, findings: &Findings, global: &Global) -> 
             LOOK_LIMIT,
         )
         .await?;
-        fs::set_permissions(&archive, fs::Permissions::from_mode(0o600))?;
-        anyhow::Ok(fs::rename(&archive, path)?)
+        let temporary = path.with_added_extension(std::process::id().to_string());
+        let options = Options { mode: Mode::PRIVATE, owner: None, temporary: Some(&temporary) };
+        anyhow::Ok(replace(path, &fs::read(&archive)?, options)?)
     };
     let written = written.await;
     fs::remove_dir_all(&work)?;

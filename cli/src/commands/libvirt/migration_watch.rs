@@ -13,7 +13,7 @@ use crate::flags::GatewayAddress;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
 use anyhow::Context;
-use std::fs::File;
+use spline_atomic_file::links;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(super) fn spawn(
     runtime_dir: &Path,
     log: &Path,
 ) -> anyhow::Result<()> {
-    let log = File::create(log)
+    let log = links::create(log)
         .with_context(|| format!("can not write the log: path={}", log.display()))?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["libvirt", "follow", "--admin", &at.admin.join(",")]);

@@ -8,6 +8,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use spline_admin::MdsClient;
 use spline_admin::metadata_backup::Loss;
+use spline_atomic_file::links;
 use spline_atomic_file::{Mode, Options, replace_durably};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -82,8 +83,11 @@ async fn back_up(file: &Path, mds: &MdsClient, output: Output) -> anyhow::Result
     let path = file.display().to_string();
     ensure!(file.is_file() || !file.exists(), "not a regular file, name one: path={path}");
     let (bytes, keys) = mds.backup().await?;
-    replace(&file.canonicalize().unwrap_or_else(|_| file.into()), &bytes)
-        .with_context(|| format!("can not write the backup: path={path}"))?;
+    replace(
+        &links::follow(file).with_context(|| format!("can not write the backup: path={path}"))?,
+        &bytes,
+    )
+    .with_context(|| format!("can not write the backup: path={path}"))?;
     let key_path = (!keys.is_empty()).then(|| format!("{path}.key"));
     if key_path.is_some() {
         replace(&file.with_added_extension("key"), &keys)
@@ -120,9 +124,9 @@ fn delete_oldest(dir: &Path, newest: &str, keep: usize) -> std::io::Result<()> {
     for path in older.iter().rev().skip(keep - 1).map(|name| dir.join(name)) {
         let key = path.with_added_extension("key");
         if key.exists() {
-            std::fs::remove_file(key)?;
+            links::remove_file(&key)?;
         }
-        std::fs::remove_file(path)?;
+        links::remove_file(&path)?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! Called while waiting for a nebd. Pure, except that it reads the log. Must not know why a nebd
 //! may end.
 
+use spline_atomic_file::links;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -18,7 +19,7 @@ pub(crate) fn of(path: &Path, start: u64) -> String {
 
 /// The end of a log, without its first `start` bytes; empty if it can not be read.
 pub(crate) fn tail(path: &Path, start: u64) -> String {
-    let Ok(log) = File::open(path) else { return String::new() };
+    let Ok(log) = links::open(File::options().read(true), path) else { return String::new() };
     let length = log.metadata().map_or(0, |file| file.len());
     let start = start.max(length.saturating_sub(TAIL_BYTES));
     let mut bytes = vec![0; usize::try_from(length.saturating_sub(start)).unwrap_or(0)];

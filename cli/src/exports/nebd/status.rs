@@ -7,14 +7,16 @@
 
 use crate::exports::nbd_client::NbdAddress;
 use anyhow::Context;
-use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
+use spline_atomic_file::links;
 use spline_export::record::{self, Record};
 use spline_export::status::{self, Status, path};
 use std::fs::File;
 use std::io::Read;
 use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// Most bytes that are read of a status file: a hundred times its usual size.
@@ -163,7 +165,7 @@ pub(crate) fn expects_clients(runtime_dir: &Path, kind: Kind, volume: &str) -> O
 pub(crate) fn forget_session(runtime_dir: &Path, kind: Kind, volume: &str) -> anyhow::Result<()> {
     use std::io::ErrorKind::{InvalidFilename, NotFound};
     for path in record_paths(runtime_dir, kind, volume) {
-        match std::fs::remove_file(&path) {
+        match links::remove_file(&path) {
             Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => {}
             outcome => outcome.with_context(|| {
                 format!("cannot remove the record of an export: path={}", path.display())
@@ -187,7 +189,7 @@ pub(crate) fn is_starting(runtime_dir: &Path, kind: Kind, volume: &str) -> bool 
 pub(crate) fn forget(export: &ExportStatus) -> std::io::Result<()> {
     let removed = match open(&export.file) {
         Ok(file) if is_locked(&file) => Ok(()),
-        Ok(_) => std::fs::remove_file(&export.file),
+        Ok(_) => links::remove_file(&export.file),
         Err(error) => Err(error),
     };
     removed.or_else(
@@ -197,8 +199,7 @@ pub(crate) fn forget(export: &ExportStatus) -> std::io::Result<()> {
 
 /// Every nebd may write to the directory, so this follows no link and waits for no pipe.
 fn open(path: &Path) -> std::io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+    links::open(File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK), path)
 }
 
 /// Whether the kernel confirms that the process which the file names has locked it. A block

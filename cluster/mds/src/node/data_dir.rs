@@ -230,7 +230,9 @@ async fn identify(
 fn may_found(config: &Config, address: SocketAddr) -> anyhow::Result<()> {
     let dir = HostDir::new(&config.trust_dir);
     let takes_socket = config.admin_socket == Config::default().admin_socket;
-    let own = if uses_trust_dir(config) || takes_socket { dir.load().ok().flatten() } else { None };
+    let own = if uses_trust_dir(config) || takes_socket { dir.load() } else { Ok(None) };
+    let own =
+        own.context("cannot tell whether this host belongs to a cluster, so none is founded")?;
     let Some(host) = own.as_ref().map(Credentials::host) else { return Ok(()) };
 
     let others: Vec<String> =

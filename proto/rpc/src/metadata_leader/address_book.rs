@@ -70,7 +70,7 @@ impl AddressBook {
     }
 
     pub(super) fn remember_in(&mut self, file: PathBuf) {
-        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let text = spline_atomic_file::links::read_to_string(&file).unwrap_or_default();
         if let Some((configured, listed)) = text.split_once('\n')
             && configured == self.configured.join(",")
         {

@@ -32,8 +32,8 @@ pub(super) fn is_there() -> bool {
 /// Whether a unit runs for the device, which may not be connected yet.
 pub(super) fn is_used(device: Device) -> bool {
     config(device).exists()
-        && systemctl(&["is-active", &name(device)]).is_ok_and(|said| {
-            !(said.stdout.starts_with(b"inactive") || said.stdout.starts_with(b"failed"))
+        && !systemctl(&["is-active", &name(device)]).is_ok_and(|said| {
+            said.stdout.starts_with(b"inactive") || said.stdout.starts_with(b"failed")
         })
 }
 

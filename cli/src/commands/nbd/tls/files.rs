@@ -5,7 +5,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use spline_atomic_file::{Mode, Options, Owner, replace_durably};
+use spline_atomic_file::{Mode, Options, Owner, links, replace_durably};
 use spline_nbds::keys::Authority;
 use spline_process::config::path;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -47,7 +47,10 @@ impl ConfigDir {
             .mode(0o755)
             .create(&keys)
             .and_then(|()| {
-                File::options().create(true).append(true).mode(SECRET).open(keys.join("lock"))
+                links::open(
+                    File::options().create(true).append(true).mode(SECRET),
+                    &keys.join("lock"),
+                )
             })
             .with_context(|| {
                 format!(
@@ -80,8 +83,8 @@ impl ConfigDir {
 
 /// Writes a file that does not exist yet, with this mode whatever the umask is.
 pub(super) fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let written =
-        File::options().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
+    let written = links::open(File::options().write(true).create_new(true).mode(mode), path)
+        .and_then(|mut file| {
             file.set_permissions(Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.sync_all()
@@ -100,14 +103,15 @@ pub(super) fn create_dir(dir: &Path, files: &[(&str, String)]) -> anyhow::Result
 /// Writes a file at once. An existing one keeps its owner and its mode, and a symbolic link stays
 /// one. The caller has the lock.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let old = fs::metadata(&path).ok();
+    let target = links::follow(path)
+        .with_context(|| format!("can not replace the file: path={}", path.display()))?;
+    let old = fs::metadata(&target).ok();
     let options = Options {
         mode: Mode::Exact(old.as_ref().map_or(mode, MetadataExt::mode)),
         owner: old.map(|old| Owner { uid: old.uid(), gid: old.gid() }),
         temporary: None,
     };
 
-    replace_durably(&path, text.as_bytes(), options)
+    replace_durably(&target, text.as_bytes(), options)
         .with_context(|| format!("can not replace the file: path={}", path.display()))
 }

@@ -92,7 +92,7 @@ impl ClusterPin {
 }
 
 fn read(path: &Path) -> io::Result<Option<ClusterId>> {
-    match std::fs::read_to_string(path) {
+    match spline_atomic_file::links::read_to_string(path) {
         Ok(text) => text.trim().parse().map(Some).map_err(io::Error::other),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),

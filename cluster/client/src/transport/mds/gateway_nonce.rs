@@ -53,7 +53,7 @@ impl GatewayNonce {
 }
 
 fn read_or_make(path: &Path) -> io::Result<String> {
-    match std::fs::read_to_string(path) {
+    match spline_atomic_file::links::read_to_string(path) {
         Ok(text) if (1..=BYTES_MAX).contains(&text.trim().len()) => {
             return Ok(text.trim().to_owned());
         }

@@ -1,9 +1,49 @@
-//! Gives what root has restored to the user of the server, which could not start otherwise.
+//! A restore that root runs in the directories of the server's user: checks them before, and gives
+//! the result to that user, whose server could not start otherwise.
 
 use crate::config::Config;
 use anyhow::Context;
+use spline_atomic_file::{Owner, links};
 use std::fs;
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Levels of directories that a data directory has at most.
+const DEPTH_MAX: u32 = 4;
+
+/// Refuses if one of these paths, or anything below, is a link that root must not follow. The
+/// database and the log open their files by name.
+///
+/// # Errors
+/// That link, or a directory that cannot be read.
+pub fn ensure_no_foreign_links<'a>(
+    paths: impl IntoIterator<Item = &'a Path>,
+) -> anyhow::Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    for path in paths {
+        check_below(path, DEPTH_MAX)
+            .with_context(|| format!("nothing is restored: path={}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn check_below(path: &Path, depth: u32) -> std::io::Result<()> {
+    let found = match links::follow(path).and_then(|target| target.metadata()) {
+        // The restore creates it, or names what is missing.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    if found.is_file() {
+        links::open(fs::File::options().read(true), path)?;
+    } else if found.is_dir() && depth > 0 {
+        for entry in fs::read_dir(path)? {
+            check_below(&entry?.path(), depth - 1)?;
+        }
+    }
+    Ok(())
+}
 
 /// Gives root's files in `data_dir` and `trust_dir` the owner of their directory. A `data_dir` that
 /// the restore has made gets the owner of `trust_dir`.
@@ -25,9 +65,9 @@ pub fn keep_owner(config: &Config) -> anyhow::Result<()> {
             let found = path.symlink_metadata()?;
             // The owner of the directory could have linked any file of root's into it.
             if found.uid() == 0 && (path == *dir || (found.is_file() && found.nlink() == 1)) {
-                lchown(&path, Some(owner.uid()), Some(owner.gid())).with_context(|| {
-                    format!("can not give a file to the server's user: path={}", path.display())
-                })?;
+                links::chown(&path, Owner { uid: owner.uid(), gid: owner.gid() }).with_context(
+                    || format!("can not give a file to the server's user: path={}", path.display()),
+                )?;
             }
         }
     }

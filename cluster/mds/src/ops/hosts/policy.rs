@@ -7,7 +7,6 @@ use spline_metadata::hosts::{HostRow, Later};
 use spline_metadata::record::tenants::TenantRow;
 use spline_trust::{Host, HostDir, Plain, Policy, Role};
 
-use std::fs;
 use std::io;
 
 /// Name of the copy.
@@ -78,7 +77,7 @@ pub(crate) fn later(state: &MetaState, kept: &Policy) -> Option<Later> {
 
 /// The copy, if it can be read.
 pub(crate) fn load(dir: &HostDir) -> Option<Policy> {
-    Policy::decode(&fs::read(dir.path().join(COPY)).ok()?).ok()
+    Policy::decode(&spline_atomic_file::links::read(&dir.path().join(COPY)).ok()?).ok()
 }
 
 /// Replaces the copy, unless that is newer. Blocks.
