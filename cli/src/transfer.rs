@@ -6,13 +6,14 @@
 //! `save` reads the `changed_blocks` of a `snapshot_image` and writes to a `sink`. `load` reads a
 //! `source`. `piece` is what they pass on, `rbd_diff` is rbd's format.
 //! `container_formats` knows what is not a raw disk, `archive` looks into it, and
-//! `container_advice` says what to run instead.
+//! `container_advice` says what to run instead. `partition_table` knows what disk an image is for.
 
 mod archive;
 mod changed_blocks;
 mod container_advice;
 mod container_formats;
 mod load;
+mod partition_table;
 mod piece;
 mod rbd_diff;
 mod save;
@@ -98,13 +99,14 @@ pub(crate) struct Load {
     /// written
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Refuse an image of any other size. Without this, a raw image in a pipe that breaks off looks
-    /// like a smaller one
+    /// Refuse an image of any other size. Without this, a raw image that breaks off looks like a
+    /// smaller one, unless it has a partition table
     #[arg(long, value_name = "SIZE")]
     expect_size: Option<ByteSize>,
-    /// Smallest block that guests of a new volume can address
-    #[arg(long, value_enum, default_value = "512")]
-    block_size: BlockSizeArg,
+    /// Smallest block that guests of a new volume can address (default: that of a raw image's
+    /// GPT, or 512)
+    #[arg(long, value_enum)]
+    block_size: Option<BlockSizeArg>,
     #[command(flatten)]
     attributes: crate::flags::attributes::AttributeFlags,
     #[command(flatten)]

@@ -12,7 +12,6 @@ mod target;
 use super::piece::Piece;
 use super::source::Source;
 use super::{Cluster, Format, Load, provisional_name, snapshot_of};
-use crate::flags::BlockSizeArg;
 use crate::ui::exit_status::{Refusal, if_found};
 use crate::ui::output::Output;
 use crate::ui::progress::Interrupt;
@@ -85,10 +84,7 @@ pub(super) async fn run(cluster: &Cluster, args: Load, output: Output) -> anyhow
         loader.update(from).await?
     } else {
         ensure!(!exists, differs(name));
-        let block_size = match args.block_size {
-            BlockSizeArg::B512 => BlockSize::B512,
-            BlockSizeArg::B4096 => BlockSize::B4096,
-        };
+        let block_size = loader.source.block_size;
         loader.create(block_size, &attributes).await?
     };
 

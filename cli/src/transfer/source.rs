@@ -4,6 +4,7 @@
 //! Called by `load`. Must not know the cluster.
 
 use super::container_formats::{Container, HEAD_BYTES, TAIL_BYTES};
+use super::partition_table::{PartitionTable, TABLE_BYTES};
 use super::piece::{PIECE_BYTES, Piece, ZEROS};
 use super::rbd_diff::{self, Parser};
 use super::{Format, Load, STANDARD, container_advice};
@@ -15,7 +16,7 @@ use crate::ui::shell_quoting::quoted;
 use anyhow::{Context, anyhow, bail, ensure};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use spline_types::{ByteSize, SnapshotName};
+use spline_types::{BlockSize, ByteSize, SnapshotName};
 use std::fs::File;
 use std::io::{self, BufReader, Chain, Cursor, ErrorKind, IsTerminal, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd};
@@ -38,6 +39,8 @@ type Input = Chain<Cursor<Vec<u8>>, File>;
 /// An open input.
 pub(super) struct Source {
     pub(super) format: Format,
+    /// For a new volume.
+    pub(super) block_size: BlockSize,
     /// `None`: the image is whole, and has zeros where no piece lies.
     pub(super) from: Option<SnapshotName>,
     pub(super) to: Option<SnapshotName>,
@@ -74,6 +77,19 @@ impl Source {
             ));
         }
 
+        let table = match format {
+            Format::Raw => {
+                PartitionTable::of(read_ahead(&mut input, TABLE_BYTES).with_context(unreadable)?)
+            }
+            Format::RbdDiff => None,
+        };
+        let block_size = match args.block_size {
+            Some(BlockSizeArg::B512) => BlockSize::B512,
+            Some(BlockSizeArg::B4096) => BlockSize::B4096,
+            None => table.and_then(|table| table.block_size).unwrap_or(BlockSize::B512),
+        };
+        let contradiction = move |bytes: Option<u64>| table?.contradiction(block_size, bytes);
+
         let position = Arc::<AtomicU64>::default();
         let expected = args.expect_size;
         let (sender, pieces) = mpsc::channel(AHEAD_PIECES);
@@ -96,6 +112,10 @@ impl Source {
                     let piece = next_of_stream(&mut input, expected, &shared, &mut tail)?;
                     match (&piece, &refusal, Container::of_tail(&tail, shared.load(Relaxed))) {
                         (None, Some(refusal), Some(found)) => Err(refusal(found, &[])),
+                        (None, ..) if expected.is_none() => {
+                            contradiction(Some(shared.load(Relaxed)))
+                                .map_or(Ok(None), |why| Err(unlike_its_table(&why)))
+                        }
                         _ => Ok(piece),
                     }
                 })?;
@@ -103,11 +123,19 @@ impl Source {
             }
         };
         size.map_or(Ok(()), |size| ensure_size(size, expected))?;
+        match contradiction(size) {
+            // A guest may write any table, and its disk must still be loadable.
+            Some(why) if args.format.is_some() && expected.is_some() => output.warn(&why),
+            Some(why) => return Err(unlike_its_table(&why)),
+            None => {}
+        }
+
         let length = if format == Format::Raw { size } else { length };
         let progress =
             Progress::new(format!("loading {}", args.name), Unit::Bytes, args.progress, output);
         Ok(Self {
             format,
+            block_size,
             from,
             to,
             size,
@@ -253,11 +281,16 @@ pub(super) fn container_at(path: &Path) -> io::Result<Option<Container>> {
 /// Makes the error for a container with these first bytes.
 fn refusal(args: &Load, is_file: bool) -> impl Fn(Container, &[u8]) -> anyhow::Error + use<> {
     let path = (is_file && args.file != Path::new(STANDARD)).then(|| args.file.clone());
-    let flags = if args.block_size == BlockSizeArg::B4096 { " --block-size 4096" } else { "" };
+    let flags =
+        if args.block_size == Some(BlockSizeArg::B4096) { " --block-size 4096" } else { "" };
     let volume = args.name.clone();
     move |found, head| {
         anyhow!(container_advice::for_load(found, head, path.as_deref(), &volume, flags))
     }
+}
+
+fn unlike_its_table(why: &str) -> anyhow::Error {
+    anyhow!("{why}; to load it as it is, add --format raw and --expect-size with its size")
 }
 
 fn ensure_size(size: u64, expected: Option<ByteSize>) -> anyhow::Result<()> {

@@ -52,6 +52,18 @@ pub(super) fn loads(sh: &Shell) -> anyhow::Result<()> {
         "{said}"
     );
 
+    // An MBR with one partition, from sector 256 to the end of the second MiB.
+    sh.script(
+        "{ head -c 450 /dev/zero; printf '\\x83\\0\\0\\0\\0\\x01\\0\\0\\0\\x0f'; head -c 50 /dev/zero; \
+         printf '\\x55\\xaa'; } > mbr; truncate -s 1M mbr",
+    )?;
+    sh.refuses("volume load mbr short", 1, "probably incomplete")?;
+    let said = sh.script("cat mbr | spline volume load - short 2>&1 || spline volume ls")?;
+    ensure_contains(&said, "probably incomplete")?;
+    ensure!(!said.contains("short") && !said.contains("loading-"), "{said}");
+    sh.script("spline volume load mbr short --format raw --expect-size 1M")?;
+    sh.script("truncate -s 2M mbr; cat mbr | spline volume load - mbr")?;
+
     sh.script("cp d.raw d.img.gpg")?;
     sh.refuses("volume load d.img.gpg secret", 1, "decrypt it first")?;
     sh.script("echo '<!DOCTYPE html><title>404</title>' > page.img")?;
