@@ -7,6 +7,7 @@
 
 pub(crate) mod address;
 pub(crate) mod block_device;
+mod data_search;
 pub(crate) mod disks;
 pub(crate) mod file_system;
 pub(crate) mod mount_unit;

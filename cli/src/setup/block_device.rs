@@ -1,5 +1,6 @@
 //! What is on a block device and who uses it; and making a file system there.
 
+use super::data_search::{self, SEARCH_TIME};
 use super::program::{self, LOOK_LIMIT};
 use super::steps::Steps;
 use crate::ui::output::list;
@@ -7,9 +8,9 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 use spline_types::ByteSize;
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// mkfs discards the whole device, which takes minutes on some.
 const FORMAT_LIMIT: Duration = Duration::from_mins(30);
@@ -25,6 +26,8 @@ pub(crate) struct BlockDevice {
     pub(crate) size: ByteSize,
     sysfs: PathBuf,
     signatures: Vec<Signature>,
+    /// Where [`Self::search_data`] has found some.
+    data_at: Option<u64>,
 }
 
 /// The mark of a file system, a partition table, a RAID member or the like.
@@ -55,7 +58,35 @@ impl BlockDevice {
             json => serde_json::from_str(json).context("can not read the output of wipefs")?,
         };
         let size = ByteSize(sectors * SECTOR_BYTES);
-        Ok(Self { path: path.to_owned(), number, size, sysfs, signatures })
+        Ok(Self { path: path.to_owned(), number, size, sysfs, signatures, data_at: None })
+    }
+
+    /// Looks for data, if the device has no signature. That takes some seconds.
+    pub(crate) async fn search_data(&mut self) -> anyhow::Result<()> {
+        if !self.contents().is_empty() {
+            return Ok(());
+        }
+        let device = fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path);
+        let device = device.with_context(|| format!("cannot read: device={}", self.path))?;
+
+        let bytes = self.size.0;
+        let search = move || data_search::find(&device, bytes, Instant::now() + SEARCH_TIME);
+        self.data_at = tokio::task::spawn_blocking(search).await?;
+        Ok(())
+    }
+
+    /// For a device whose formatting was interrupted. mkfs writes the first block last, so data
+    /// there is not its own.
+    pub(crate) fn ignore_traces_of_format(&mut self) {
+        self.data_at.take_if(|offset| *offset > 0);
+    }
+
+    /// Whether a storage network leads to it, by its adapter's directory in sysfs.
+    pub(crate) fn is_on_storage_network(&self) -> bool {
+        let is_adapter = |dir: &Path| {
+            ["fc_host", "iscsi_host", "srp_host"].iter().any(|class| dir.join(class).exists())
+        };
+        self.sysfs.ancestors().any(is_adapter)
     }
 
     /// The UUID of its file system, if it has just that.
@@ -85,17 +116,28 @@ impl BlockDevice {
         let entries = fs::read_dir(&self.sysfs).into_iter().flatten().flatten();
         let partitions = entries.filter(|entry| entry.path().join("partition").exists());
         found.extend(partitions.map(|it| format!("partition {}", it.file_name().display())));
+        found.extend(self.data_at.map(|at| format!("unknown or unreadable data at byte {at}")));
         found
     }
 
     /// The line of `/etc/fstab` that needs the device or one of its partitions, by its first word.
     async fn entry_in_fstab(&self) -> anyhow::Result<Option<String>> {
+        if !Path::new("/etc/fstab").try_exists()? {
+            return Ok(None);
+        }
+
         // Once as written, and once with devices in place of UUIDs and labels, as far as they are
         // known. It fails if there are no lines.
         let mut listed = Vec::new();
         for form in ["--list", "--evaluate"] {
             let line = ["findmnt", "--fstab", form, "--noheadings", "--output=SOURCE"];
-            listed.extend(program::attempt(&line, LOOK_LIMIT).await?.stdout);
+            let said = program::attempt(&line, LOOK_LIMIT).await?;
+            ensure!(
+                said.status.success() || (said.status.code() == Some(1) && said.stderr.is_empty()),
+                "cannot tell whether /etc/fstab needs the device: {}",
+                String::from_utf8_lossy(&said.stderr).trim()
+            );
+            listed.extend(said.stdout);
         }
         let needs = |source: &&str| {
             let node = fs::metadata(source).ok().filter(|it| it.file_type().is_block_device());
@@ -155,7 +197,11 @@ impl BlockDevice {
 
 /// Whether any device has a file system with this UUID.
 pub(crate) async fn has_uuid(uuid: &str) -> anyhow::Result<bool> {
-    Ok(program::attempt(&["blkid", "--uuid", uuid], LOOK_LIMIT).await?.status.success())
+    const NOT_FOUND: i32 = 2;
+
+    let status = program::attempt(&["blkid", "--uuid", uuid], LOOK_LIMIT).await?.status;
+    ensure!(status.success() || status.code() == Some(NOT_FOUND), "blkid has failed: {status}");
+    Ok(status.success())
 }
 
 /// Whether two directories of sysfs describe one disk, or the same partition of one disk.

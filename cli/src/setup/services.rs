@@ -95,8 +95,12 @@ impl MdsConfig {
 
     /// Whether a metadata server has run on this host.
     pub(crate) fn has_metadata(&self) -> bool {
-        let mut entries = std::fs::read_dir(&self.found.data_dir).into_iter().flatten().flatten();
-        entries.any(|entry| entry.file_name() != "lost+found")
+        use std::io::ErrorKind::{NotFound, PermissionDenied};
+        match std::fs::read_dir(&self.found.data_dir) {
+            Ok(mut entries) => entries.any(|it| !it.is_ok_and(|it| it.file_name() == "lost+found")),
+            // Only root sets up a host. A directory that root cannot read may have metadata.
+            Err(error) => !matches!(error.kind(), NotFound | PermissionDenied),
+        }
     }
 
     /// The address for other hosts, if the file has one.

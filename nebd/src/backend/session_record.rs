@@ -367,7 +367,11 @@ fn create(path: &Path, other: &Path, state: &RecordState) -> io::Result<File> {
 fn replace(path: &Path, state: &RecordState, flags: i32) -> io::Result<File> {
     let partial = path.with_added_extension("new");
     remove_if_there(&partial)?;
-    let file = File::options().write(true).create_new(true).custom_flags(flags).open(links::pin(&partial)?)?;
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .custom_flags(flags)
+        .open(links::pin(&partial)?)?;
     state.write(&file)?;
     std::fs::rename(links::pin(&partial)?, links::pin(path)?)?;
     Ok(file)

@@ -21,6 +21,7 @@ use serde::Serialize;
 use spline_admin::MdsClient;
 use spline_admin::cluster::ClusterStatus;
 use spline_admin::states::ServerState;
+use spline_atomic_file::links;
 use spline_chunkserver::Config;
 use spline_process::config::{self, path};
 use spline_trust::{HostDir, Role};
@@ -59,7 +60,7 @@ pub(crate) struct AddFlags {
     /// Do not ask. Scripts need this with --all-free
     #[arg(long, short, requires = "all_free")]
     pub(super) yes: bool,
-    /// Erase the file system or the partitions on the device. Asks for its name first
+    /// Erase the file system, the partitions or other data on the device. Asks for its name first
     #[arg(long)]
     wipe: bool,
     /// The answer to that question, for scripts
@@ -247,7 +248,8 @@ async fn class_and_pool(disk: &LocalDisk, client: &MdsClient) -> Option<String> 
 
 async fn inspect(args: &AddFlags, all: &[LocalDisk], output: Output) -> anyhow::Result<Medium> {
     let given = args.path.display();
-    let path = fs::canonicalize(&args.path)
+    let path = links::follow(&args.path)
+        .and_then(fs::canonicalize)
         .with_context(|| format!("name a device that lsblk lists, or a directory: path={given}"))?;
     let text = path.to_str().filter(|path| MountUnit::takes(path)).with_context(|| {
         format!("a path may have only letters, digits, spaces and /._-+:@, in it: path={path:?}")
@@ -264,7 +266,7 @@ async fn inspect(args: &AddFlags, all: &[LocalDisk], output: Output) -> anyhow::
 }
 
 async fn inspect_device(
-    device: BlockDevice,
+    mut device: BlockDevice,
     all: &[LocalDisk],
     output: Output,
 ) -> anyhow::Result<Medium> {
@@ -309,6 +311,10 @@ async fn inspect_device(
     }
 
     device.ensure_formattable().await?;
+    device.search_data().await?;
+    if begun.is_some() {
+        device.ignore_traces_of_format();
+    }
     let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?.trim().to_owned();
     let source = begun.unwrap_or(Source::Device { uuid, path: device.path.clone() });
     let former_use = FormerUse::of_device(&device).await?;

@@ -1,6 +1,6 @@
 //! `spline disk ls --free` and `spline disk add --all-free`.
 //!
-//! A free device is whole, local and unused, and has no signature of any kind.
+//! A free device is whole, unused and known to be local, and has neither a signature nor data.
 
 use super::add::{self, AddFlags, SIZE_MIN};
 use crate::flags::Global;
@@ -17,10 +17,13 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// How the names of devices begin that other storage provides, and that may be a guest's.
-const VIRTUAL: [&str; 4] = ["/dev/nbd", "/dev/rbd", "/dev/drbd", "/dev/zd"];
-/// Ways to devices that other hosts may use too, or that somebody may pull out.
-const NOT_BUILT_IN: [&str; 4] = ["iscsi", "fc", "fcoe", "usb"];
+/// Buses of real or virtual hardware. A device that software of this host provides has none, and
+/// may be a volume of other storage.
+const BUSES: [&str; 7] = ["pci", "platform", "acpi", "amba", "vmbus", "xen", "css"];
+/// The subsystems between such a bus and a built-in disk.
+const LAYERS: [&str; 7] = ["block", "scsi", "nvme", "virtio", "ccw", "mmc", "mmc_host"];
+/// Ways to disks that no other host uses, and that nobody pulls out.
+const TRANSPORTS: [&str; 7] = ["ata", "sata", "sas", "spi", "nvme", "virtio", "mmc"];
 const NONE: &str =
     "this host has no free device; one with old data needs: spline disk add DEVICE --wipe";
 
@@ -32,7 +35,10 @@ struct Listed {
     kind: String,
     model: Option<String>,
     tran: Option<String>,
-    rm: bool,
+    /// Those of its path in sysfs, such as `block:scsi:pci`.
+    subsystems: Option<String>,
+    /// Whether it is removable. util-linux 2.32 prints a digit as text.
+    rm: serde_json::Value,
 }
 
 #[derive(Serialize)]
@@ -80,7 +86,8 @@ async fn all() -> anyhow::Result<Vec<FreeDevice>> {
     }
 
     ensure!(rustix::process::geteuid().is_root(), "only root may read devices, use sudo");
-    let line = ["lsblk", "--json", "--paths", "--nodeps", "--output=NAME,TYPE,MODEL,TRAN,RM"];
+    let columns = "--output=NAME,TYPE,MODEL,TRAN,SUBSYSTEMS,RM";
+    let line = ["lsblk", "--json", "--paths", "--nodeps", columns];
     let listing = serde_json::from_str::<Listing>(&program::run(&line, LOOK_LIMIT).await?);
     let listed = listing.context("can not read the output of lsblk")?.blockdevices;
 
@@ -89,25 +96,32 @@ async fn all() -> anyhow::Result<Vec<FreeDevice>> {
     for it in listed.into_iter().filter(|it| it.kind == "disk" && is_local(it)) {
         probed.extend(BlockDevice::probe(&it.name).await.ok().map(|device| (device, it.model)));
     }
+    let numbers = Vec::from_iter(probed.iter().map(|(device, _)| device.number.clone()));
     let has_second_path = |device: &BlockDevice| {
-        probed
-            .iter()
-            .any(|(other, _)| other.path != device.path && device.is_second_path_to(&other.number))
+        numbers.iter().any(|other| *other != device.number && device.is_second_path_to(other))
     };
 
-    let mut free = Vec::new();
-    for (device, model) in &probed {
-        let is_blank = device.contents().is_empty() && device.size.0 >= SIZE_MIN.0;
-        if is_blank
-            && !has_second_path(device)
-            && !backs_loop_device(device)
+    let mut unused = Vec::new();
+    for (device, model) in probed {
+        if device.size.0 >= SIZE_MIN.0
+            && device.contents().is_empty()
+            && !device.is_on_storage_network()
+            && !has_second_path(&device)
+            && !backs_loop_device(&device)
             && device.ensure_formattable().await.is_ok()
         {
-            let model = model.as_deref().unwrap_or_default().trim().to_owned();
-            free.push(FreeDevice { device: device.path.clone(), size_bytes: device.size.0, model });
+            unused.push((device, model));
         }
     }
-    Ok(free)
+
+    // Each search takes some seconds, so they run side by side.
+    let searches = unused.into_iter().map(|(mut device, model)| async move {
+        device.search_data().await.ok()?;
+        let model = model.as_deref().unwrap_or_default().trim().to_owned();
+        let is_blank = device.contents().is_empty();
+        is_blank.then_some(FreeDevice { device: device.path, size_bytes: device.size.0, model })
+    });
+    Ok(futures_util::future::join_all(searches).await.into_iter().flatten().collect())
 }
 
 /// A device below a loop device has no user that the kernel shows, as in a pod with a raw volume.
@@ -130,13 +144,18 @@ fn is_on_pcie(device: &Path) -> bool {
 
 fn is_local(device: &Listed) -> bool {
     let name = device.name.trim_start_matches("/dev/");
-    let is_nvme_fabric =
-        name.starts_with("nvme") && !is_on_pcie(&Path::new("/sys/block").join(name).join("device"));
+    let is_built_in = if name.starts_with("nvme") {
+        is_on_pcie(&Path::new("/sys/block").join(name).join("device"))
+    } else {
+        let mut subsystems = device.subsystems.as_deref().unwrap_or_default().split(':');
+        subsystems.next_back().is_some_and(|last| BUSES.contains(&last))
+            && subsystems.all(|it| LAYERS.contains(&it) || BUSES.contains(&it))
+    };
 
-    !device.rm
-        && !is_nvme_fabric
-        && !VIRTUAL.iter().any(|start| device.name.starts_with(start))
-        && device.tran.as_deref().is_none_or(|way| !NOT_BUILT_IN.contains(&way))
+    // The disks of RAID controllers and of hypervisors have no transport.
+    is_built_in
+        && (device.rm.as_bool() == Some(false) || device.rm == "0")
+        && device.tran.as_deref().is_none_or(|way| TRANSPORTS.contains(&way))
 }
 
 fn describe(free: &[FreeDevice]) -> String {
@@ -152,6 +171,29 @@ fn describe(free: &[FreeDevice]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_disk_on_a_known_bus_is_local() {
+        for (subsystems, tran, rm, expected) in [
+            ("block:scsi:pci", Some("sata"), json!(false), true),
+            ("block:scsi:pci", None, json!("0"), true),
+            ("block:virtio:pci", None, json!(false), true),
+            ("block:scsi:pci", Some("sata"), json!("1"), false),
+            ("block:scsi:pci", Some("fc"), json!(false), false),
+            ("block:scsi:usb:pci", None, json!(false), false),
+            ("block", None, json!(false), false),
+            ("block:ublk-char", None, json!(false), false),
+            ("block:virtio:vdpa:vduse", Some("virtio"), json!(false), false),
+            ("block:scsi:tcm_loop_bus", Some("sas"), json!(false), false),
+            ("", None, json!(false), false),
+        ] {
+            let line = json!({
+                "name": "/dev/x", "type": "disk", "tran": tran, "subsystems": subsystems, "rm": rm
+            });
+            let listed = Listed::deserialize(&line).expect("is a line");
+            assert_eq!(is_local(&listed), expected, "{line}");
+        }
+    }
 
     #[test]
     fn a_namespace_is_built_in_only_if_all_its_controllers_are() -> std::io::Result<()> {

@@ -18,7 +18,7 @@ echo '{"smart_status":{"passed":true},"nvme_smart_health_information_log":{"perc
 
 /// The loop devices of a container, as if they were disks.
 const LSBLK: &str = r#"#!/bin/sh
-disk() { echo "{\"name\":\"/dev/$1\",\"type\":\"disk\",\"model\":\"M\",\"tran\":\"sata\",\"rm\":false}"; }
+disk() { echo "{\"name\":\"/dev/$1\",\"type\":\"disk\",\"model\":\"M\",\"subsystems\":\"block:scsi:pci\",\"rm\":false}"; }
 echo "{\"blockdevices\":[$(disk sdb),$(disk sdc)]}"
 "#;
 
@@ -97,6 +97,10 @@ fn replace_a_disk(first: &Host, second: &Host, console: &Console) -> anyhow::Res
     second.sh("spline disk rm disk0 --lost")?;
     ensure!(second.json("disk ls --free")? == json!([]), "loop devices are never free");
     host::replace(&second.machine, "lsblk", LSBLK.as_bytes())?;
+    second.sh("echo data | dd of=/dev/sdc bs=1M seek=2048 conv=fsync")?;
+    ensure!(second.json("disk ls --free")? == json!([]), "a device with data is not free");
+    second.refuses("spline disk add /dev/sdc", "data at byte 2147483648")?;
+    second.sh("dd if=/dev/zero of=/dev/sdc bs=1M seek=2048 count=1 conv=fsync")?;
     let free = second.json("disk ls --free")?;
     ensure!(
         free == json!([{ "device": "/dev/sdc", "size_bytes": 4_u64 << 30, "model": "M" }]),
