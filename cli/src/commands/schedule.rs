@@ -104,10 +104,13 @@ fn list_groups(groups: &[GroupSchedule]) -> String {
         return "no group schedules".into();
     }
     let row = |it: &GroupSchedule| {
-        let volumes = match it.uncovered {
+        let mut volumes = match it.uncovered {
             0 => it.volumes.to_string(),
             count => format!("{}, {count} still without a schedule", it.volumes),
         };
+        if it.overridden > 0 {
+            volumes += &format!(", without {} that follow another rule", it.overridden);
+        }
         let labels = output::list(&it.selectors);
         vec![or_dash(&it.prefix), labels, makes(&it.store), it.rule.clone(), volumes]
     };
@@ -119,7 +122,11 @@ fn list(schedules: &[Schedule], now_ms: u64) -> String {
         return "no schedules".into();
     }
     let row = |it: &Schedule| {
-        let rule = format!("{}{}", it.rule, if it.of_group { " (of a group)" } else { "" });
+        let rule = match it {
+            Schedule { of_group: true, .. } => format!("{} (of a group)", it.rule),
+            Schedule { of_operator: true, .. } => format!("{} (of an operator)", it.rule),
+            _ => it.rule.clone(),
+        };
         let next = match it.next_unix_ms.checked_sub(now_ms) {
             Some(ms) => format!("in {}", ago(ms).trim_end_matches(" ago")),
             None => "now".into(),

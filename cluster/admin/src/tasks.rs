@@ -24,11 +24,12 @@ plain_message! { TaskOutcome {
 plain_message! { Worker { address: String, version: String, newest_level: u32 } }
 plain_message! { Schedule {
     volume: String, store: String, rule: String, next_unix_ms: u64, last_unix_ms: u64,
-    error: String, time_zone: String, next_time: String, stale: bool, of_group: bool
+    error: String, time_zone: String, next_time: String, stale: bool, of_group: bool,
+    of_operator: bool
 } }
 plain_message! { GroupSchedule {
     prefix: String, selectors: Vec<String>, store: String, rule: String, volumes: u32,
-    uncovered: u32
+    uncovered: u32, overridden: u32
 } }
 
 plain_message! {

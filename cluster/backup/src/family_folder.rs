@@ -11,6 +11,8 @@ use std::fmt::Display;
 /// An object counts as damaged after so many wrong answers in a row. Fewer may be the fault of the
 /// way, or of one of the store's replicas.
 const READS_MAX: usize = 4;
+/// A file counts as damaged after so many reads have failed, each with its retries.
+const FAILED_READS_MAX: usize = 2;
 /// The content of marks. Some servers take empty objects for folders.
 const MARK: &[u8] = b"\n";
 
@@ -165,9 +167,23 @@ impl FamilyFolder {
         self.read(key, move |bytes| format::unpack(bytes, &entry)).await
     }
 
-    /// Like [`Self::data`], for tasks, which take turns on a slow line.
+    /// Like [`Self::data`], for tasks, which take turns on a slow line. A file that keeps failing
+    /// while its folder can be listed has a bad sector, and counts as damaged.
     pub(crate) async fn data_in_turn(&self, key: Object, entry: Entry) -> Result<Bytes> {
-        self.store.in_turn(entry.length as usize, self.data(key, entry)).await
+        let read = || self.store.in_turn(entry.length as usize, self.data(key, entry));
+        for _ in 0..FAILED_READS_MAX {
+            match read().await {
+                Err(Error::Unavailable(_)) if self.store.is_directory => {
+                    self.survey_of(&["b/"]).await?;
+                }
+                other => return other,
+            }
+        }
+        Err(Error::Damaged(format!(
+            "an object cannot be read, check the store's disk: store={} key={}",
+            self.store.name,
+            self.path(key)
+        )))
     }
 
     async fn read<T: Send + 'static>(

@@ -6,7 +6,7 @@ use aws_lc_rs::digest;
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use spline_types::limits::{EIGHTH_BYTES, SEGMENT_BYTES, SEGMENT_CHUNKS, VOLUME_BYTES_MAX};
-use spline_types::{BlockSize, Era, Geometry, Level, SegmentIndex, Versions};
+use spline_types::{BlockSize, Era, Geometry, Labels, Level, SegmentIndex, Versions};
 use std::collections::BTreeMap;
 
 /// Versions of lists and manifests. A new way to pack data needs a new one, too.
@@ -148,6 +148,12 @@ pub struct Label {
     /// Set if the backup holds that data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_data: Option<ColdLabel>,
+    /// Who had set its schedule; empty if that is not known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub maker: String,
+    /// The volume's labels at that time.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// What a restore must know about the cold data in a backup.

@@ -4,6 +4,7 @@
 //! do no harm, and neither can restored metadata.
 
 use crate::object_keys::{ROOT, ensure_name};
+use crate::scrub_mark::{SCRUB_MARK, ScrubMark};
 use crate::store::{aside, each};
 use crate::tier_format::{
     Frames, SHARDS, TIER_VERSION, TierObject, TierOwner, TierSecret, data_bytes, stored_range,
@@ -204,8 +205,19 @@ impl TierFolder {
         self.store.put(&self.key(OWNER_MARK), &owner_mark(owner)).await
     }
 
-    /// Removes the owner mark of a folder that is empty.
+    /// How far its scrub has come; `None` if that is not known.
+    pub async fn scrub_mark(&self) -> Result<Option<ScrubMark>> {
+        self.store.scrub_mark(&self.key(SCRUB_MARK)).await
+    }
+
+    /// Replaces that. Returns false if the store is full or read-only.
+    pub async fn try_scrub_mark(&self, mark: &ScrubMark) -> Result<bool> {
+        self.store.try_scrub_mark(&self.key(SCRUB_MARK), mark).await
+    }
+
+    /// Removes the marks of a folder that is empty.
     pub async fn release(&self) -> Result<()> {
+        self.store.remove(&self.key(SCRUB_MARK)).await?;
         self.store.remove(&self.key(OWNER_MARK)).await
     }
 

@@ -1,13 +1,20 @@
-//! Reads backups and compares their hashes.
+//! Reads backups and compares their hashes: when asked, or a part with each sweep.
 
 use crate::archived_objects;
-use crate::family_folder::FamilyFolder;
+use crate::family_folder::{FamilyFolder, Medium};
+use crate::format::Entry;
 use crate::live_backups::FamilyIndex;
 use crate::object_keys::{Key, Object};
 use crate::referenced_objects::{DependentBackup, Inventory, mark_damage};
+use crate::scrub_mark::{SCRUB_MARK, ScrubMark};
 use crate::store::each;
 use crate::{BackupId, Error, Family, Progress, Result, Store};
 use rand::seq::SliceRandom;
+use std::collections::BTreeSet;
+
+/// A scrub reads at least so many objects of a volume, so a small one is read whole and needs no
+/// mark.
+const SCRUBBED_MIN: usize = 8;
 
 /// What a verification found.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -57,12 +64,81 @@ impl Store {
             manifests = vec![manifest.ok_or_else(|| self.no_such(id))?];
         }
         let inventory = Inventory::take(folder, manifests).await?;
-        let data = inventory.data.iter().map(|(key, entry)| (*key, *entry));
-        let (marked, mut chosen): (Vec<_>, Vec<_>) =
-            data.partition(|(key, _)| family_index.damaged.contains(key));
+
+        let mut chosen = Vec::from_iter(inventory.data.keys().copied());
+        chosen.retain(|key| !family_index.damaged.contains(key));
         chosen.shuffle(&mut rand::rng());
         chosen.truncate((chosen.len() * percent as usize).div_ceil(100));
-        chosen.extend(marked);
+        let check = Check { family, medium, family_index, inventory, needs: FamilyIndex::counted };
+        check.run(folder, chosen.into_iter().collect(), progress).await
+    }
+
+    /// As [`Self::verify`], but it reads the data that follows the folder's [`ScrubMark`], and then
+    /// advances that. So daily calls read all data in a month.
+    pub async fn scrub(
+        &self,
+        family: &Family,
+        now_seconds: u64,
+        progress: &Progress,
+    ) -> Result<VerifyReport> {
+        let folder = &FamilyFolder::new(self, family)?;
+        let medium = folder.medium().await?;
+        let family_index = folder.family_index().await?;
+        let inventory = Inventory::take(folder, family_index.kept()).await?;
+        let mark_key = folder.path(SCRUB_MARK);
+        let stored = self.scrub_mark(&mark_key).await?;
+        let had_mark = stored.is_some();
+        let mark = stored.unwrap_or_else(|| ScrubMark::first(now_seconds));
+
+        let positions = Vec::from_iter(inventory.data.values().map(position_of));
+        let reach = mark.reach(&positions, SCRUBBED_MIN, now_seconds);
+        let due =
+            inventory.data.iter().filter(|(_, it)| mark.distance_to(position_of(it)) <= reach);
+        let due: BTreeSet<_> = due.map(|(key, _)| *key).collect();
+        let check = Check { family, medium, family_index, inventory, needs: FamilyIndex::kept };
+        let report = check.run(folder, due, progress).await?;
+
+        folder.ensure_same_medium(medium).await?;
+        if positions.len() <= SCRUBBED_MIN {
+            if had_mark {
+                self.remove(&mark_key).await?;
+            }
+        } else if report.unmarked_objects == 0 {
+            // Otherwise the next sweep must find the same damage again.
+            let position = mark.position.wrapping_add(reach).wrapping_add(1);
+            let next = ScrubMark { position, seconds: now_seconds, damaged: Vec::new() };
+            self.try_scrub_mark(&mark_key, &next).await?;
+        }
+        Ok(report)
+    }
+}
+
+/// The first bytes of a data object's hash.
+fn position_of(entry: &Entry) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|index| entry.hash[index]))
+}
+
+/// Backups whose manifests and lists have been read.
+struct Check<'a> {
+    family: &'a Family,
+    medium: Medium,
+    family_index: FamilyIndex,
+    inventory: Inventory,
+    /// The backups for whose sake damage is marked.
+    needs: fn(&FamilyIndex) -> Vec<Object>,
+}
+
+impl Check<'_> {
+    /// Reads these data objects and those that are marked, and corrects the marks.
+    async fn run(
+        self,
+        folder: &FamilyFolder,
+        wanted: BTreeSet<Object>,
+        progress: &Progress,
+    ) -> Result<VerifyReport> {
+        let Self { family, medium, family_index, inventory, needs } = self;
+        let mut chosen = Vec::from_iter(inventory.data.iter().map(|(key, entry)| (*key, *entry)));
+        chosen.retain(|(key, _)| wanted.contains(key) || family_index.damaged.contains(key));
         progress.add_total(chosen.iter().map(|(_, entry)| u64::from(entry.length)).sum());
 
         let reads = each(chosen, |(key, entry)| async move {
@@ -102,9 +178,9 @@ impl Store {
         let needy = archived_objects::backups(folder, family_index.counted(), &archived).await?;
         folder.try_marks(needy.into_iter().map(Key::Archived).collect()).await?;
 
-        let damage = mark_damage(folder, bad, FamilyIndex::counted).await?;
+        let damage = mark_damage(folder, bad, needs).await?;
         if !damage.objects.is_empty() {
-            let listed = self.list_with(family, &damage.objects).await?;
+            let listed = folder.store.list_with(family, &damage.objects).await?;
             let hurt = listed.iter().filter(|listed| listed.damaged_objects > 0);
             verified.hurt = hurt.map(|listed| listed.backup.id).collect();
         }

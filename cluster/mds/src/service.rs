@@ -31,6 +31,7 @@ mod recovery;
 pub(crate) mod restore_server;
 mod routes;
 mod salvage;
+mod schedule_rights;
 mod scope;
 mod sessions;
 mod sites;

@@ -144,7 +144,7 @@ pub struct Volume {
     /// What the last salvage that hit it has cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Box<salvage::Loss>>,
-    /// Its newest backup that was finished, also if that is deleted by now. Not before level 7.
+    /// Its newest backup. Not before level 7; from level 8 on, one that exists and is sound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<LastBackup>,
     /// Set while it is overwritten in bulk. Not before level 8.

@@ -259,10 +259,11 @@ impl MetaState {
             TaskCommand::Cleared(cleanup) => self.task_table.remove(cleanup),
             TaskCommand::Schedule(volume, store, rule) => {
                 let next_ms = rule.next_after(now_ms);
-                self.set_schedule(volume, store, rule, next_ms)?;
+                self.set_schedule(Schedule::new(volume, store, rule, next_ms))?;
             }
-            TaskCommand::ScheduleFrom { volume, store, rule, next_ms } => {
-                self.set_schedule(volume, store, rule, next_ms)?;
+            TaskCommand::ScheduleFrom { volume, store, rule, next_ms, set_by } => {
+                let new = Schedule::new(volume, store, rule, next_ms);
+                self.set_schedule(Schedule { set_by, ..new })?;
             }
             TaskCommand::Decided(id, result) => self.end_run(id, result, now_ms),
             TaskCommand::Unschedule(ids) => {
@@ -271,6 +272,7 @@ impl MetaState {
             TaskCommand::Ran(id, error) => self.schedule_ran(id, error, now_ms),
             TaskCommand::Pruned(id, result) => self.task_table.schedule_pruned(id, result),
             TaskCommand::Upkeep => self.keep_up(now_ms),
+            TaskCommand::LastBackups(changes) => self.correct_last_backups(&changes),
         }
         Ok(Answer::Done)
     }

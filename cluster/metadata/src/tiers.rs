@@ -43,7 +43,7 @@ impl TierSettings {
 
 impl Location {
     /// A tier needs all its objects on one.
-    pub(crate) fn has_had_several_disks(&self) -> bool {
+    pub fn has_had_several_disks(&self) -> bool {
         !self.is_bucket() && !self.former_markers.is_empty()
     }
 }

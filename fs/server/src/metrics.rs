@@ -61,6 +61,8 @@ declare_metrics! {
             => "tier_unknown_objects", "Objects that only a listing has found";
         pub(crate) tier_verified_bytes: Counter
             => "tier_verified_bytes", "Bytes that were read from objects before their eviction";
+        pub(crate) tier_scrubbed_bytes: Counter
+            => "tier_scrubbed_bytes", "Bytes of cold data that the scrub has read";
         pub(crate) tier_kept_bytes: Counter
             => "tier_kept_bytes", "Bytes that volumes have kept because their objects were lost";
         pub(crate) tier_refused_reads: Counter

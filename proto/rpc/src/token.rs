@@ -41,13 +41,15 @@ pub struct Scope {
     pub prefix: String,
     /// The tenant for which it is made. The ids that it names must be that tenant's.
     pub tenant: Option<TenantId>,
+    /// It is made with a token of the role `admin`.
+    pub is_admin: bool,
 }
 
 impl Scope {
     /// That of a confined host.
     pub(crate) fn of_host(host: &Host) -> Self {
         let prefix = host.prefix().map(|it| it.as_str().to_owned()).unwrap_or_default();
-        Self { prefix, tenant: host.tenant().map(|tenant| tenant.id) }
+        Self { prefix, tenant: host.tenant().map(|tenant| tenant.id), is_admin: false }
     }
 }
 
@@ -92,6 +94,12 @@ pub fn is_used() -> bool {
     SCOPE.try_with(|_| ()).is_ok()
 }
 
+/// For a call that changes volumes: whether it has the rights of an admin, and not only those of an
+/// operator's token.
+pub fn is_admin() -> bool {
+    SCOPE.try_with(|scope| scope.is_admin && scope.prefix.is_empty()).unwrap_or(true)
+}
+
 /// Whether the call under way may see only some volumes, or only some hosts.
 pub fn is_scoped() -> bool {
     !covers("")
@@ -119,7 +127,7 @@ mod tests {
     use crate::required_roles::RIGHTS;
 
     fn calls(role: TokenRole) -> Vec<&'static str> {
-        let scope = Scope { prefix: "k8s-".into(), tenant: None };
+        let scope = Scope { prefix: "k8s-".into(), ..Scope::default() };
         let grant = Grant { user: "token:a".into(), role, scope };
         let allowed = RIGHTS.iter().filter(|right| grant.authorize(right).is_ok());
         allowed.map(|right| right.call.trim_start_matches("spline.mds.v1.")).collect()

@@ -87,6 +87,11 @@ impl Level {
     pub const SCRAPER_TOKENS: Self = Self::SEEDED_CHECKSUMS;
     /// A volume is marked while a restore in place or a diff overwrites it.
     pub const OVERWRITES: Self = Self::SEEDED_CHECKSUMS;
+    /// Backup stores and tiers are read in turn, and a volume's last backup follows its stores.
+    pub const STORE_SCRUBS: Self = Self::SEEDED_CHECKSUMS;
+    /// Schedules, and what they make, say who has set them. The narrowest group wins, and a backup
+    /// has the labels of its volume.
+    pub const SCHEDULE_MAKERS: Self = Self::SEEDED_CHECKSUMS;
     /// This build's own.
     const OWN: Self = Self::SEEDED_CHECKSUMS;
 

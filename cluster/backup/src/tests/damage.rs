@@ -2,7 +2,7 @@
 
 use super::simulated::{FOLDER, LONG, World, sweep};
 use super::volume::{Volume, family};
-use crate::{Error, Progress, Store, VerifyReport};
+use crate::{Error, Progress, ScrubMark, Store, VerifyReport};
 use std::pin::pin;
 use tokio::time::timeout;
 
@@ -167,4 +167,36 @@ async fn late_pins_on_a_half_swept_backup_raise_no_alarm_and_go() {
     assert!(matches!(sweep(&store).await, Err(Error::Unavailable(_))));
     sweep(&store).await.unwrap();
     assert_eq!((world.keys("").len(), store.metrics.damaged_objects.get()), (3, 0));
+}
+
+#[tokio::test]
+async fn a_month_of_scrubs_reads_every_object_whatever_the_clock_does() {
+    const DAY: u64 = ScrubMark::DAY_SECONDS;
+    let clocks: [Vec<u64>; 4] = [
+        (100..130).map(|day| day * DAY).collect(),
+        vec![100 * DAY; 30],
+        [100, 101, 115, 130].map(|day| day * DAY).into(),
+        (0..30).map(|run| (100 + run % 2) * DAY).collect(),
+    ];
+    for clock in clocks {
+        let world = World::default();
+        let store = world.store();
+        let writes = Vec::from_iter((1..=60).map(|stamp| (u64::from(stamp), stamp)));
+        let snapshot = Volume::new(1 << 30).cut(&writes);
+        snapshot.attempt(&store, 1).await.unwrap();
+        for key in world.keys("d/") {
+            rot(&world, &key);
+        }
+
+        let mut found = Vec::new();
+        for now_seconds in clock {
+            let report = store.scrub(&family(), now_seconds, &Progress::default()).await.unwrap();
+            found.push(report.damaged_objects);
+        }
+        assert!(found[0] < 20 && found.last() == Some(&60), "{found:?}");
+
+        store.delete(&snapshot.backup()).await.unwrap();
+        store.scrub(&family(), 0, &Progress::default()).await.unwrap();
+        assert!(world.keys("scrub").is_empty());
+    }
 }

@@ -144,3 +144,11 @@ fn any_change_is_damage_but_a_newer_version_is_not() {
         Err(Unreadable::Damaged)
     );
 }
+
+#[test]
+fn the_labels_and_the_maker_keep_their_bytes() {
+    let labels = [("env".into(), "prod".into())].into();
+    let label = Label { maker: "group".into(), labels, ..Label::default() };
+    let written = serde_json::to_string(&label).unwrap();
+    assert!(written.ends_with(r#""maker":"group","labels":{"env":"prod"}}"#), "{written}");
+}

@@ -90,6 +90,7 @@ async fn execute(leadership: Arc<Leadership>, job: Job) {
     let result = match &job {
         Job::Tidy(store) => leadership.tasks.tidy(store).await,
         Job::Run(schedule) => leadership.tasks.run_schedule(*schedule).await,
+        Job::LastBackups => leadership.tasks.compare_last_backups().await,
     };
     if let Err(refusal) = result {
         tracing::warn!(

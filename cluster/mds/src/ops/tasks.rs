@@ -8,12 +8,14 @@
 //! them. [`stores`], [`backups`], [`restores`] and `schedules` serve operators; `pins` keeps what
 //! restored volumes read; `store_survey` chooses the worker that tests a store, and
 //! `store_paths` checks its new directory. `space` makes tasks wait for room. [`overwrites`]
-//! restores in place, and marks volumes for diffs.
+//! restores in place, and marks volumes for diffs. `last_backups` compares the last backups of
+//! volumes with the stores.
 //! [`tick_and_store_cleanup`] is what the leader does unasked.
 //! [`crate::metrics::tasks`] has the metrics.
 
 pub(crate) mod backups;
 mod group_schedules;
+mod last_backups;
 pub(crate) mod overwrites;
 mod pins;
 pub(crate) mod restores;
@@ -62,6 +64,7 @@ pub(crate) struct Tasks {
     deleting: Mutex<Vec<Weak<Address>>>,
     /// When the schedules were last compared with the group schedules.
     groups_followed: Mutex<Option<std::time::Instant>>,
+    last_backups: last_backups::Comparison,
     /// Workers call another leadership by now.
     pub(in crate::ops) over: AtomicBool,
 }
@@ -77,6 +80,7 @@ impl Tasks {
             adding: Default::default(),
             deleting: Default::default(),
             groups_followed: Default::default(),
+            last_backups: Default::default(),
             over: AtomicBool::new(false),
         }
     }

@@ -2,6 +2,7 @@
 //! orchestrators.
 
 use super::routes::Routes;
+use super::schedule_rights::ensure_own_backup;
 use super::tasks::{shown, shown_if_any};
 use super::{legible, name, optional_name};
 use crate::ops::leadership::Leadership;
@@ -10,7 +11,7 @@ use crate::ops::tasks::backups::{BackupOrder, BackupRequest};
 use crate::ops::tasks::overwrites::{InPlaceAnswer, InPlaceRequest};
 use crate::ops::tasks::restores::Restored;
 use crate::ops::tasks::stores::AddedStore;
-use spline_metadata::record::tasks::{Address, Location};
+use spline_metadata::record::tasks::{Address, Location, Maker};
 use spline_metadata::record::tiers::TierSettings;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_rpc::{mds as pb, token};
@@ -94,7 +95,14 @@ async fn delete(
         pin if !pin.is_empty() && token::is_scoped() => {
             return Err(Refusal::denied("a token with a prefix may not remove a pin"));
         }
-        "" => leadership.tasks.delete_backup(&asked.store, &asked.id).await?,
+        "" => match leadership.tasks.only_copy(&asked.store, &asked.id).await? {
+            Some(backup) => {
+                ensure_own_backup(leadership, &backup).await?;
+                leadership.tasks.delete_backup(&backup).await?;
+                true
+            }
+            None => false,
+        },
         pin => leadership.tasks.remove_pin(&asked.store, &asked.id, pin).await?,
     };
     Ok(pb::ExistedReply { existed })
@@ -233,6 +241,8 @@ pub(super) fn listed(backup: pb::VolumeBackup) -> StoredBackup {
         name: backup.name,
         block_size: backup.block_size,
         scheduled: backup.scheduled,
+        maker: Maker::named(&backup.maker),
+        labels: backup.labels.into_iter().collect(),
         stored_bytes: backup.stored_bytes,
         own_bytes: backup.own_bytes,
         deleted: backup.deleted,
@@ -266,6 +276,8 @@ fn message(backup: StoredBackup) -> pb::VolumeBackup {
         has_cold_data,
         expires_unix_ms: needed_tier.map_or(0, |tier| tier.expiry_ms(created_ms)),
         wrapped_key: String::new(),
+        labels: Default::default(),
+        maker: String::new(),
         key: backup.key.map(|key| key.name.to_string()).unwrap_or_default(),
         id,
         store,

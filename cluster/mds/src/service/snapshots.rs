@@ -2,6 +2,7 @@
 //! orchestrators.
 
 use super::routes::Routes;
+use super::schedule_rights::ensure_own_snapshot;
 use super::scope::{source_name, visible_name};
 use super::volumes::volume;
 use super::{attributes, label_list, name, optional, parsed};
@@ -70,7 +71,9 @@ async fn rename(
     asked: pb::RenameSnapshotRequest,
 ) -> Result<pb::Snapshot, Refusal> {
     let new_name = asked.new_name.parse().map_err(Refusal::invalid)?;
-    leadership.snapshots.rename(&name(&asked.name)?, new_name).await.map(snapshot)
+    let name = name(&asked.name)?;
+    ensure_own_snapshot(leadership, &name).await?;
+    leadership.snapshots.rename(&name, new_name).await.map(snapshot)
 }
 
 async fn label(leadership: &Leadership, asked: pb::LabelRequest) -> Result<pb::Snapshot, Refusal> {
@@ -83,7 +86,9 @@ async fn delete(
     leadership: &Leadership,
     asked: pb::SnapshotRequest,
 ) -> Result<pb::DeleteSnapshotReply, Refusal> {
-    let needs = leadership.snapshots.delete(&name(&asked.name)?).await?;
+    let name = name(&asked.name)?;
+    ensure_own_snapshot(leadership, &name).await?;
+    let needs = leadership.snapshots.delete(&name).await?;
     Ok(pb::DeleteSnapshotReply {
         existed: needs.is_some(),
         // They name other volumes.

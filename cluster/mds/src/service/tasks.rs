@@ -2,6 +2,7 @@
 
 use super::label_list;
 use super::routes::Routes;
+use super::schedule_rights::{ensure_own_task, maker};
 use super::{name, optional_name};
 use crate::ops::leadership::Leadership;
 use crate::ops::quotas::check_prefix;
@@ -64,6 +65,7 @@ async fn get_task(leadership: &Leadership, asked: pb::TaskRequest) -> Result<pb:
 
 async fn cancel_task(leadership: &Leadership, asked: pb::TaskRequest) -> Result<pb::Task, Refusal> {
     shown(leadership, RowId(asked.id)).await?;
+    ensure_own_task(leadership, RowId(asked.id)).await?;
     leadership.tasks.cancel(RowId(asked.id)).await?;
     shown(leadership, RowId(asked.id)).await
 }
@@ -74,11 +76,11 @@ async fn set_schedule(
 ) -> Result<pb::SetScheduleReply, Refusal> {
     let (volume, store) = (name(&asked.volume)?, asked.backups.then_some(asked.store.as_str()));
     let row = if asked.rule.trim().eq_ignore_ascii_case("off") {
-        leadership.tasks.unschedule(&volume, store).await.map(|()| None)?
+        leadership.tasks.unschedule(&volume, store, maker()).await.map(|()| None)?
     } else {
         leadership
             .tasks
-            .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?)
+            .schedule(&volume, store, asked.rule.parse().map_err(Refusal::invalid)?, maker())
             .await?
     };
     Ok(pb::SetScheduleReply { schedule: row.as_ref().map(schedule) })
@@ -131,6 +133,7 @@ fn group_schedule((schedule, count): (GroupSchedule, GroupCount)) -> pb::GroupSc
         rule: schedule.rule.to_string(),
         volumes: count.volumes,
         uncovered: count.uncovered,
+        overridden: count.overridden,
     }
 }
 
@@ -231,6 +234,7 @@ fn schedule(shown: &ScheduleInfo) -> pb::Schedule {
         time_zone: row.rule.zone_name().to_owned(),
         stale: shown.is_stale,
         of_group: row.membership.is_some(),
+        of_operator: row.is_operators(),
         last_unix_ms: row.last_ms,
         error: row.trouble(),
     }

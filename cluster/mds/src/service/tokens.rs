@@ -39,7 +39,8 @@ impl Service {
 
         let user = if purpose == Purpose::Named { format!("token:{name}") } else { name };
         let tenant = Some(tenant).filter(|it| !it.is_operator());
-        Ok(Grant { user, role, scope: Scope { prefix, tenant } })
+        let is_admin = role == TokenRole::Admin;
+        Ok(Grant { user, role, scope: Scope { prefix, tenant, is_admin } })
     }
 }
 

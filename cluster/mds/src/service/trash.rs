@@ -1,6 +1,7 @@
 //! The service `Trash`. For the command line and orchestrators.
 
 use super::routes::Routes;
+use super::schedule_rights::ensure_name_keeps_groups;
 use super::volumes::volume;
 use super::{millis, optional_name};
 use crate::ops::leadership::Leadership;
@@ -43,6 +44,9 @@ async fn restore(
     let id = covered(leadership, &[asked.id])
         .pop()
         .ok_or_else(|| not_in_trash(VolumeId::new(asked.id)))?;
+    if let Some(name) = &name {
+        ensure_name_keeps_groups(leadership, id, name).await?;
+    }
 
     let restored = leadership.trash.restore(id, name).await?;
     if asked.name.is_empty() {

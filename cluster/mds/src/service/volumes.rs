@@ -2,6 +2,7 @@
 //! orchestrators.
 
 use super::routes::Routes;
+use super::schedule_rights::{ensure_labels_keep_groups, ensure_name_keeps_groups};
 use super::scope::author;
 use super::{attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
@@ -100,6 +101,10 @@ async fn rename(
     asked: pb::RenameVolumeRequest,
 ) -> Result<pb::Volume, Refusal> {
     let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
+    let id = leadership.context.meta_log.read(|state| Some(state.volume_named(&old)?.id)).await?;
+    if let Some(id) = id {
+        ensure_name_keeps_groups(leadership, id, &new).await?;
+    }
     Ok(volume(&leadership.volumes.rename(&old, new, asked.force).await?))
 }
 
@@ -113,6 +118,7 @@ async fn set_limits(
 
 async fn label(leadership: &Leadership, asked: pb::LabelRequest) -> Result<pb::Volume, Refusal> {
     let (name, changes) = (name(&asked.name)?, label_list(&asked.changes)?);
+    ensure_labels_keep_groups(leadership, &name, &changes).await?;
     let command = |id| AttributeCommand::LabelVolume(id, changes);
     Ok(volume(&leadership.volumes.set_attributes(&name, "a label", author(), command).await?))
 }
@@ -157,6 +163,7 @@ async fn check_settings(
 ) -> Result<pb::CheckSettingsReply, Refusal> {
     let (name, labels) = (name(&asked.name)?, label_list(&asked.labels)?);
     let limits = asked.limits.parse().map_err(Refusal::invalid)?;
+    ensure_labels_keep_groups(leadership, &name, &labels).await?;
     leadership.volumes.check_settings(&name, limits, labels, asked.protected, author()).await?;
     Ok(pb::CheckSettingsReply {})
 }

@@ -19,7 +19,7 @@ use spline_metadata::refusal::Refusal;
 use spline_rpc::mds as pb;
 use spline_rpc::mds::store_question::Question as QuestionMessage;
 use spline_rpc::mds::task_order::Work as WorkMessage;
-use spline_types::{CopysetId, Level, SegmentIndex, VolumeId};
+use spline_types::{CopysetId, Labels, Level, SegmentIndex, VolumeId};
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -299,7 +299,15 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
         }
         Work::Backup(backup) => {
             let tier = state.owner(backup.address.volume).and_then(|it| it.tier_at(backup.era));
+            let labels = match state.owner(backup.address.volume) {
+                Some(volume) if state.level() >= Level::SCHEDULE_MAKERS => {
+                    volume.attributes.labels.clone()
+                }
+                _ => Labels::new(),
+            };
             WorkMessage::Backup(pb::BackupWork {
+                labels: labels.into_iter().collect(),
+                maker: backup.maker.map(|maker| maker.name().to_owned()).unwrap_or_default(),
                 backup: Some(address(&backup.address)),
                 oldest_base: state.oldest_base(backup.address.volume).get(),
                 era: backup.era.get(),
@@ -336,6 +344,7 @@ fn order(state: &MetaState, attempt: Attempt) -> Option<pb::TaskOrder> {
             WorkMessage::Sweep(pb::SweepWork {
                 filter: Some(pb::BackupAddress { cluster, ..Default::default() }),
                 running,
+                scrubs: state.level() >= Level::STORE_SCRUBS,
             })
         }
         Work::Verify { only, percent, .. } => WorkMessage::Verify(pb::VerifyWork {

@@ -453,6 +453,7 @@ async fn a_sweep_follows_a_deletion_in_a_full_store_and_a_failed_backup() {
         assert_eq!(lab.open_tasks().await, vec!["sweep"; tasks]);
     }
     lab.finish(lab.take(1).await.0).await;
+    assert!(matches!(lab.answer(listing(&[])).await, Question::List(_)), "for the last backups");
 
     lab.back_up("").await;
     let (attempt, failure) = (Some(lab.take(1).await.0), Some(pb::WorkFailure::default()));

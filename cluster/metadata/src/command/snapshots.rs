@@ -3,6 +3,7 @@
 use crate::record::is_zero;
 use crate::record::pools::Attributes;
 use crate::record::snapshots::{Layer, Order, SnapshotId, Source};
+use crate::record::tasks::Maker;
 use serde::{Deserialize, Serialize};
 use spline_types::{
     BlockSize, CopysetId, Epoch, OnUnavailable, SnapshotName, VolumeId, VolumeLimits, VolumeName,
@@ -67,6 +68,9 @@ pub struct Cut {
     pub parts: Vec<Part>,
     /// A schedule has asked.
     pub scheduled: bool,
+    /// That of the schedule. Not before level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<Maker>,
     /// Wall clock, milliseconds since 1970.
     pub now_ms: u64,
 }

@@ -3,7 +3,10 @@
 use crate::command::overwrites::OverwriteCommand;
 use crate::command::snapshots::NewClone;
 use crate::json_encoding::text;
-use crate::record::tasks::{Address, Attempt, Backup, Findings, Location, Progress, RowId, Work};
+use crate::record::LastBackup;
+use crate::record::tasks::{
+    Address, Attempt, Backup, Findings, Location, Maker, Progress, RowId, Work,
+};
 use crate::schedule_rule::Rule;
 use serde::{Deserialize, Serialize};
 use spline_types::{Era, VolumeId};
@@ -69,6 +72,9 @@ pub enum TaskCommand {
         rule: Rule,
         /// Its first run.
         next_ms: u64,
+        /// Who sets it. Not before level 8.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        set_by: Option<Maker>,
     },
     /// A schedule has run, and this follows. From version 7 on, in place of `Ran`.
     Decided(RowId, RunResult),
@@ -80,6 +86,19 @@ pub enum TaskCommand {
     Pruned(RowId, Result<RowId, String>),
     /// Does what [`crate::MetaState::needs_upkeep`] looks for.
     Upkeep,
+    /// Makes the last backups of volumes agree with the stores. Not before level 8.
+    LastBackups(Vec<LastBackupChange>),
+}
+
+/// A correction of a volume's last backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastBackupChange {
+    /// The volume.
+    pub volume: VolumeId,
+    /// What its row had before the stores were asked. A backup that has ended since then stays.
+    pub from: Option<LastBackup>,
+    /// What the stores have.
+    pub to: Option<LastBackup>,
 }
 
 /// How an attempt ends.
@@ -126,7 +145,7 @@ impl TaskCommand {
             }
             Self::ScheduleFrom { .. } | Self::Decided(..) => "schedule",
             Self::Overwrite(_) => "overwrite",
-            Self::Cleared(_) | Self::Upkeep => "upkeep",
+            Self::Cleared(_) | Self::Upkeep | Self::LastBackups(_) => "upkeep",
         }
     }
 }

@@ -82,7 +82,7 @@ impl Lab {
     pub(crate) fn snapshot(&mut self, row: &Volume, name: &str) -> Outcome {
         let id = SnapshotId { volume: row.id, era: row.lineage.era };
         let parts = vec![Part { id, epoch: row.epoch, name: name.parse().ok() }];
-        let cut = Cut { parts, scheduled: false, now_ms: 1 };
+        let cut = Cut { parts, scheduled: false, maker: None, now_ms: 1 };
         self.0.apply(&Command::Snapshots(SnapshotCommand::BeginCut(cut.clone())))?;
         self.0.apply(&Command::Snapshots(SnapshotCommand::FinishCut(cut)))
     }

@@ -21,7 +21,7 @@ pub struct Operations {
     pub webhooks: BTreeMap<String, Webhook>,
     /// Who vouches for the people that log in to the console.
     pub login_provider: Option<LoginProvider>,
-    /// The oldest first. Of several that match a volume, the oldest counts.
+    /// The oldest first. Of several that match a volume, the narrowest counts, and then the oldest.
     pub group_schedules: Vec<GroupSchedule>,
 }
 

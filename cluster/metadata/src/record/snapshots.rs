@@ -1,5 +1,6 @@
 //! The rows of snapshots, layers and orders to copysets. None is written before format 6.
 
+use super::tasks::Maker;
 use serde::{Deserialize, Serialize};
 use spline_types::{CopysetId, Epoch, Era, Labels, SegmentIndex, SnapshotName, VolumeId};
 use std::collections::BTreeSet;
@@ -41,6 +42,9 @@ pub struct Snapshot {
     /// A schedule has made it, and will delete it.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub scheduled: bool,
+    /// That of its schedule. Not before level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<Maker>,
     /// It reads through to its volume's layer.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub layered: bool,
@@ -53,7 +57,7 @@ impl Snapshot {
     /// One without a name or labels, which no schedule has made.
     pub(crate) fn unnamed(stage: Stage, size: u64, created_ms: u64, layered: bool) -> Self {
         let labels = Labels::new();
-        Self { name: None, stage, size, created_ms, scheduled: false, layered, labels }
+        Self { name: None, stage, size, created_ms, scheduled: false, maker: None, layered, labels }
     }
 }
 

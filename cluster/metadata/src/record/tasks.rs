@@ -78,6 +78,9 @@ pub struct Backup {
     pub name: String,
     /// A schedule makes it, and will delete it.
     pub scheduled: bool,
+    /// That of its schedule. Not before level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maker: Option<Maker>,
     /// It builds on no other.
     pub full: bool,
 }
@@ -328,6 +331,43 @@ pub struct Schedule {
     /// Set if a group schedule has set it, and may change or remove it. Not before level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub membership: Option<Membership>,
+    /// Who has set it, unless a group has. Not before level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set_by: Option<Maker>,
+}
+
+/// Who has set a schedule. Its snapshots and backups record that, and no other schedule deletes
+/// them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Maker {
+    /// A group schedule, which only an admin can set.
+    Group,
+    /// An admin, for one volume. It takes the place of a group's schedule.
+    Admin,
+    /// A token that is no admin's. It runs beside the schedule of an admin or a group.
+    Operator,
+}
+
+impl Maker {
+    /// The name in the label of a backup.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Group => "group",
+            Self::Admin => "admin",
+            Self::Operator => "operator",
+        }
+    }
+
+    /// The inverse of [`Self::name`].
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Group, Self::Admin, Self::Operator].into_iter().find(|maker| maker.name() == name)
+    }
+
+    /// Whether only an admin may delete what it has made.
+    pub const fn is_admins(self) -> bool {
+        !matches!(self, Self::Operator)
+    }
 }
 
 /// A volume's part in a group schedule.

@@ -89,6 +89,7 @@ impl MetaState {
         let row = Snapshot {
             name: Some(name.clone()),
             scheduled: false,
+            maker: None,
             ..self.snapshots.listed(id)?.clone()
         };
         self.may_name(id, self.owner(id.volume).ok_or_else(|| gone(id))?.snapshots_name(), name)?;
@@ -121,6 +122,7 @@ impl MetaState {
                 size: volume.size,
                 created_ms: cut.now_ms,
                 scheduled: cut.scheduled,
+                maker: cut.maker,
                 // Judged now: the last copy-ups of a flatten that ends during the cut may miss the
                 // snapshot.
                 layered: volume.lineage.layered,

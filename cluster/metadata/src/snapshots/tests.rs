@@ -111,7 +111,12 @@ impl Lab {
             epoch: self.epoch(volume),
             name: text.parse().ok(),
         };
-        let cut = Cut { parts: volumes.iter().map(part).collect(), scheduled: false, now_ms: 1 };
+        let cut = Cut {
+            parts: volumes.iter().map(part).collect(),
+            scheduled: false,
+            maker: None,
+            now_ms: 1,
+        };
         self.run(BeginCut(cut.clone())).map(|()| cut)
     }
 

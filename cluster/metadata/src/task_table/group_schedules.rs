@@ -1,8 +1,9 @@
 //! Group schedules, which are for all volumes with a prefix or with labels.
 //!
 //! A group schedule never runs. The leader gives each of its volumes an ordinary schedule, and
-//! takes that away when the volume no longer matches. A volume's own schedule wins. A group deletes
-//! only what it has made itself, so a changed label or name costs no snapshot and no backup.
+//! takes that away when the volume no longer matches. An admin's rule for the volume wins, and then
+//! the narrowest group. A group deletes only what it has made itself, so a changed label or name
+//! costs no snapshot and no backup.
 
 use super::{ROWS_MAX, Row, ids_where, require_room};
 use crate::MetaState;
@@ -14,7 +15,8 @@ use crate::record::tasks::{Membership, RowId, Schedule};
 use crate::refusal::Refusal;
 use crate::schedule_rule::Rule;
 use spline_types::ordered::map_of;
-use spline_types::{LabelSelector, VolumeId};
+use spline_types::{LabelSelector, Level, VolumeId};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Most group schedules. The leader compares each with all volumes.
@@ -25,26 +27,58 @@ const CHANGES_MAX: usize = 512;
 /// A volume and a store; without a store for snapshots.
 type ScheduleKey<'a> = (VolumeId, Option<&'a str>);
 
-/// How many volumes a group schedule matches.
+/// What becomes of the volumes that a group schedule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCount {
-    /// All of them.
+    /// Those that follow no other rule.
     pub volumes: u32,
-    /// Those that have no such schedule.
+    /// Those of them that have no such schedule.
     pub uncovered: u32,
+    /// Those that follow a rule of their own, or that of another group.
+    pub overridden: u32,
+}
+
+/// How narrow a group is; the first field that differs decides. A group that adds to the prefix or
+/// the selectors of another is always narrower. It does not depend on the volumes, so that a new
+/// volume changes the rule of no other.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Narrowness {
+    required_labels: usize,
+    required_values: usize,
+    prefix_bytes: usize,
+    selectors: usize,
 }
 
 impl ScheduleGroup {
-    /// Its volumes, without the old and unfinished copies of moves and loads.
-    fn volumes<'a>(&'a self, state: &'a MetaState) -> impl Iterator<Item = &'a Volume> {
+    fn narrowness(&self) -> Narrowness {
+        let is_negated = |text: &str| text.starts_with('!') || text.contains("!=");
+        let required = self.selectors.iter().filter(|text| !is_negated(text));
+        Narrowness {
+            required_labels: required.clone().count(),
+            required_values: required.filter(|text| text.contains('=')).count(),
+            prefix_bytes: self.prefix.len(),
+            selectors: self.selectors.len(),
+        }
+    }
+
+    /// Tells whether a volume has its prefix and its labels.
+    fn matcher(&self) -> impl Fn(&Volume) -> bool {
         let selectors = self.selectors.iter().map(|text| text.parse::<LabelSelector>().ok());
         let selectors: Option<Vec<_>> = selectors.collect();
-        state.volumes().filter(move |volume| {
+        move |volume: &Volume| {
             let has_labels = |all: &Vec<LabelSelector>| {
                 all.iter().all(|it| it.matches(&volume.attributes.labels))
             };
             volume.name.as_str().starts_with(&self.prefix)
                 && selectors.as_ref().is_some_and(has_labels)
+        }
+    }
+
+    /// Its volumes, without the old and unfinished copies of moves and loads.
+    fn volumes<'a>(&'a self, state: &'a MetaState) -> impl Iterator<Item = &'a Volume> {
+        let matches = self.matcher();
+        state.volumes().filter(move |volume| {
+            matches(volume)
                 && !volume.lineage.provisional
                 && state.permit(volume, Operation::Configure).is_ok()
         })
@@ -55,17 +89,56 @@ impl MetaState {
     /// Counts the volumes of a group.
     pub fn count_group(&self, group: &ScheduleGroup) -> GroupCount {
         let (schedules, mut count) = (self.schedules_by_key(), GroupCount::default());
+        let is_member = |row: &Schedule| row.membership.iter().any(|it| it.group == *group);
         for volume in group.volumes(self) {
-            count.volumes += 1;
-            count.uncovered +=
-                u32::from(!schedules.contains_key(&(volume.id, group.store.as_deref())));
+            match schedules.get(&(volume.id, group.store.as_deref())) {
+                Some((_, row)) if is_member(row) => count.volumes += 1,
+                Some(_) => count.overridden += 1,
+                None => {
+                    count.volumes += 1;
+                    count.uncovered += 1;
+                }
+            }
         }
         count
     }
 
+    /// The group schedules. Of those that match a volume, the first wins.
+    fn ranked_groups(&self) -> Vec<&GroupSchedule> {
+        let mut all = Vec::from_iter(&self.operations.group_schedules);
+        // An older leader would give the volumes back to the oldest group.
+        if self.level() >= Level::SCHEDULE_MAKERS {
+            all.sort_by_key(|it| Reverse(it.group.narrowness()));
+        }
+        all
+    }
+
+    /// Whether a group schedule for this store matches a volume, or may have if that is gone.
+    pub(super) fn may_be_in_group(&self, volume: VolumeId, store: Option<&str>) -> bool {
+        let groups = self.operations.group_schedules.iter().map(|it| &it.group);
+        groups
+            .filter(|group| group.store.as_deref() == store)
+            .any(|group| self.owner(volume).is_none_or(group.matcher()))
+    }
+
+    /// Whether a volume would lose the schedule of a group if it had the name and the labels of
+    /// `changed`, also to another group.
+    pub fn leaves_group(&self, volume: &Volume, changed: &Volume) -> bool {
+        let ranked = self.ranked_groups();
+        let winner = |volume: &Volume, store: &Option<String>| {
+            ranked.iter().position(|it| it.group.store == *store && it.group.matcher()(volume))
+        };
+        let is_lost = |store: &Option<String>| {
+            winner(volume, store).is_some_and(|old| winner(changed, store) != Some(old))
+        };
+        !volume.lineage.provisional
+            && volume.attributes.former_name.is_none()
+            && ranked.iter().any(|it| is_lost(&it.group.store))
+    }
+
     /// The next command that makes the schedules fit the group schedules, if they do not.
     pub fn group_schedule_step(&self, now_ms: u64) -> Option<OperationsCommand> {
-        let groups = &self.operations.group_schedules;
+        let groups = self.ranked_groups();
         if groups.is_empty()
             && !self.task_table.schedules.values().any(|it| it.membership.is_some())
         {
@@ -93,7 +166,7 @@ impl MetaState {
             return Some(OperationsCommand::Uncover(surplus));
         }
 
-        let mut room = ROWS_MAX.saturating_sub(present.len());
+        let mut room = ROWS_MAX.saturating_sub(self.task_table.schedules.len());
         let due = wanted.iter().filter(|(key, (volume, schedule))| match present.get(*key) {
             _ if !self.may_follow(volume, schedule) => false,
             Some((id, row)) => row.membership.as_ref().is_some_and(|it| {
@@ -124,7 +197,7 @@ impl MetaState {
     }
 
     fn schedules_by_key(&self) -> BTreeMap<ScheduleKey<'_>, (RowId, &Schedule)> {
-        let rows = self.task_table.schedules.iter();
+        let rows = self.task_table.schedules.iter().filter(|(_, row)| !row.is_operators());
         map_of(rows.map(|(id, row)| ((row.volume, row.store.as_deref()), (*id, row))))
     }
 

@@ -1,9 +1,9 @@
 //! The rows of schedules: when each is due, and how its last run went.
 
-use super::{ROWS_MAX, Row, TaskTable, require_room};
+use super::{ROWS_MAX, Row, TaskTable, ids_where, require_room};
 use crate::MetaState;
 use crate::command::tasks::TaskCommand;
-use crate::record::tasks::{RowId, Schedule, Stage, Task};
+use crate::record::tasks::{Maker, RowId, Schedule, Stage, Task};
 use crate::refusal::Refusal;
 use crate::row_key::Key;
 use crate::schedule_rule::Rule;
@@ -29,7 +29,18 @@ impl Schedule {
             unpruned: None,
             prune_error: String::new(),
             membership: None,
+            set_by: None,
         }
+    }
+
+    /// Who has set it. `None` for a volume's own rule from below level 8.
+    pub fn maker(&self) -> Option<Maker> {
+        if self.membership.is_some() { Some(Maker::Group) } else { self.set_by }
+    }
+
+    /// Whether it runs beside the schedule of an admin or a group.
+    pub fn is_operators(&self) -> bool {
+        self.set_by == Some(Maker::Operator)
     }
 
     /// What is wrong with it; empty if nothing.
@@ -67,17 +78,31 @@ impl TaskTable {
         }
     }
 
-    /// A volume's schedule for a store, or without one for snapshots.
+    /// A volume's schedule for a store, or without one for snapshots. It is never an operator's.
     pub fn schedule_of(&self, volume: VolumeId, store: Option<&str>) -> Option<(RowId, &Schedule)> {
-        let mut all = self.schedules.iter().map(|(id, schedule)| (*id, schedule));
-        all.find(|(_, schedule)| schedule.volume == volume && schedule.store.as_deref() == store)
+        self.schedule_for(volume, store, None)
+    }
+
+    /// As [`Self::schedule_of`], but for [`Maker::Operator`] the one that runs beside that.
+    pub fn schedule_for(
+        &self,
+        volume: VolumeId,
+        store: Option<&str>,
+        maker: Option<Maker>,
+    ) -> Option<(RowId, &Schedule)> {
+        let is_operators = maker == Some(Maker::Operator);
+        self.schedules.iter().map(|(id, row)| (*id, row)).find(|(_, row)| {
+            row.volume == volume
+                && row.store.as_deref() == store
+                && row.is_operators() == is_operators
+        })
     }
 
     /// The schedules that are to run, the most overdue first. One whose last backup has not ended
-    /// waits for that.
+    /// waits for that. Two of one volume and store take turns, or they could share one snapshot.
     pub fn due(&self, now_ms: u64) -> Vec<RowId> {
         let scheduled = self.backups().filter(|(_, backup)| backup.scheduled);
-        let busy = set_of(
+        let mut busy = set_of(
             scheduled.map(|(_, backup)| (backup.address.volume, Some(&backup.address.store))),
         );
         let due = self.schedules.iter().filter(|(_, schedule)| {
@@ -89,13 +114,18 @@ impl TaskTable {
         set_of(due.map(|(id, schedule)| (schedule.due_ms(), *id)))
             .into_iter()
             .map(|(_, id)| id)
+            .filter(|id| {
+                let Schedule { volume, store, .. } = &self.schedules[id];
+                busy.insert((*volume, store.as_ref()))
+            })
             .collect()
     }
 
     /// Notes how a scheduled backup has ended. Only one that is done lets older ones expire.
     pub(super) fn tell_schedule(&mut self, id: RowId, task: &Task) {
         if let Some(backup) = task.work.backup().filter(|backup| backup.scheduled)
-            && let Some((schedule, _)) = self.schedule_of(backup.address.volume, task.work.store())
+            && let Some((schedule, _)) =
+                self.schedule_for(backup.address.volume, task.work.store(), backup.maker)
         {
             self.change_schedule(schedule, |schedule| match task.stage {
                 Stage::Done => (schedule.unpruned, schedule.error) = (Some(id), String::new()),
@@ -133,38 +163,68 @@ impl MetaState {
         volume: VolumeId,
         store: Option<String>,
         rule: Rule,
+        set_by: Option<Maker>,
         now_ms: u64,
     ) -> Result<TaskCommand, Refusal> {
-        if rule.level() <= Level::SNAPSHOTS {
+        if set_by.is_none() && rule.level() <= Level::SNAPSHOTS {
             return Ok(TaskCommand::Schedule(volume, store, rule));
         }
         let what = "a schedule with months, several days or times, or a time zone";
         self.require_format(rule.level(), what)?;
-        Ok(TaskCommand::ScheduleFrom { next_ms: rule.next_after(now_ms), volume, store, rule })
+        Ok(TaskCommand::ScheduleFrom {
+            next_ms: rule.next_after(now_ms),
+            volume,
+            store,
+            rule,
+            set_by,
+        })
     }
 
-    pub(super) fn set_schedule(
-        &mut self,
-        volume: VolumeId,
-        store: Option<String>,
-        rule: Rule,
-        next_ms: u64,
-    ) -> Result<(), Refusal> {
-        store.as_ref().map(|store| self.task_table.store(store)).transpose()?;
-        match self.task_table.schedule_of(volume, store.as_deref()) {
-            Some((_, old)) if old.rule == rule && old.membership.is_none() => {}
+    /// An admin's rule replaces every other. An operator's replaces only those that are no admin's.
+    pub(super) fn set_schedule(&mut self, new: Schedule) -> Result<(), Refusal> {
+        let store = new.store.as_deref();
+        store.map(|store| self.task_table.store(store)).transpose()?;
+        let replaced = ids_where(&self.task_table.schedules, |row| {
+            (row.volume, &row.store) == (new.volume, &new.store)
+                && row.is_operators() != new.is_operators()
+                && !row.maker().is_some_and(Maker::is_admins)
+        });
+
+        match self.task_table.schedule_for(new.volume, store, new.set_by) {
             Some((id, _)) => self.task_table.change_schedule(id, |old| {
-                (old.rule, old.next_ms, old.membership) = (rule, next_ms, None);
+                if old.rule != new.rule || old.membership.is_some() {
+                    old.next_ms = new.next_ms;
+                }
+                old.rule = new.rule;
+                old.membership = None;
+                old.set_by = new.set_by;
             }),
             None => {
-                require_room(
-                    self.task_table.schedules.len(),
-                    ROWS_MAX,
-                    "schedules, turn some off",
-                )?;
-                self.add_task_row(Row::Schedule(Schedule::new(volume, store, rule, next_ms)));
+                let count = self.task_table.schedules.len() - replaced.len();
+                require_room(count, ROWS_MAX, "schedules, turn some off")?;
+                self.add_task_row(Row::Schedule(new));
             }
         }
+        for id in replaced {
+            self.task_table.remove(id);
+        }
         Ok(())
+    }
+
+    /// What a snapshot or backup of this schedule records as its maker.
+    pub fn recorded_maker(&self, schedule: &Schedule) -> Option<Maker> {
+        if self.level() >= Level::SCHEDULE_MAKERS { schedule.maker() } else { None }
+    }
+
+    /// The maker of a volume's scheduled snapshots or backups that record none. In doubt it is a
+    /// group, so that neither a volume's new rule nor an operator deletes them.
+    pub fn presumed_maker(&self, volume: VolumeId, store: Option<&str>) -> Option<Maker> {
+        match self.task_table.schedule_of(volume, store).map(|(_, row)| row.maker()) {
+            Some(None) => None,
+            Some(Some(Maker::Group)) => Some(Maker::Group),
+            _ if self.may_be_in_group(volume, store) => Some(Maker::Group),
+            Some(own) => own,
+            None => Some(Maker::Operator),
+        }
     }
 }

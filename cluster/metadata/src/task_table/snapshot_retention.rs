@@ -56,11 +56,14 @@ impl MetaState {
         error: Option<String>,
         now_ms: u64,
     ) -> Option<RunResult> {
-        let Schedule { volume, store, rule, .. } = self.task_table.schedules.get(&id)?;
+        let schedule = self.task_table.schedules.get(&id)?;
+        let Schedule { volume, store, rule, .. } = schedule;
+        let presumed = self.presumed_maker(*volume, None);
         let made = (self.snapshots.listed_of(*volume))
             .filter(|(id, row)| {
                 store.is_none() && error.is_none() && row.scheduled && id.era >= from
             })
+            .filter(|(_, row)| row.maker.or(presumed) == schedule.maker())
             .map(|(id, row)| (row.created_ms, id.era));
         let expired = rule.expired(made.collect());
 

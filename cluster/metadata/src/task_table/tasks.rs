@@ -3,7 +3,7 @@
 
 use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::MetaState;
-use crate::command::tasks::Ending;
+use crate::command::tasks::{Ending, LastBackupChange};
 use crate::record::tasks::{
     Attempt, Backup, Cleanup, Findings, Progress, Restore, RowId, Stage, Task, Work,
 };
@@ -316,6 +316,14 @@ impl MetaState {
             self.task_table.put(id, Row::Task(Box::new(Task { alarms: false, ..task })))
         }
         Ok(())
+    }
+
+    pub(super) fn correct_last_backups(&mut self, changes: &[LastBackupChange]) {
+        for change in changes {
+            if self.owner(change.volume).is_some_and(|it| it.last_backup == change.from) {
+                self.change_volume(change.volume, |it| it.last_backup = change.to);
+            }
+        }
     }
 
     /// Moves a task, which has its last stage, to the history.

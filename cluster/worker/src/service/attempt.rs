@@ -14,6 +14,7 @@ use spline_rpc::mds::task_order::Work;
 use spline_types::{Era, VolumeId, VolumeKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::SystemTime;
 
 /// Most damaged backups that an outcome names. `spline backup ls` shows all.
 const HURT_MAX: usize = 16;
@@ -179,6 +180,8 @@ impl Attempt {
             snapshot_name: work.name,
             created: work.created_unix_ms / 1000,
             scheduled: work.scheduled,
+            maker: work.maker,
+            labels: work.labels.into_iter().collect(),
             ..Label::default()
         };
         let oldest_base = Era::new(work.oldest_base);
@@ -233,14 +236,30 @@ impl Attempt {
         let running = work.running.iter().map(|id| id.parse()).collect::<Result<Vec<_>, _>>()?;
         let mut sum = pb::TaskOutcome::default();
         let mut errors = Errors::default();
+        let mut swept_families = Vec::new();
         for family in conversions::matches(store, work.filter).await?.0 {
-            if let Some(swept) =
-                errors.put_off(store.sweep(&family, &running, &self.progress).await)?
-            {
-                sum.objects += swept.removed_objects;
-                sum.removed_bytes += swept.removed_bytes;
-                sum.damaged_objects += swept.damaged_objects;
-                sum.archived_objects += swept.archived_objects;
+            let swept = errors.put_off(store.sweep(&family, &running, &self.progress).await)?;
+            let swept = swept.unwrap_or_default();
+            sum.objects += swept.removed_objects;
+            sum.removed_bytes += swept.removed_bytes;
+            sum.damaged_objects += swept.damaged_objects;
+            sum.archived_objects += swept.archived_objects;
+            swept_families.push((family, swept));
+        }
+        if !work.scrubs {
+            return errors.first.map_or(Ok(sum), Err);
+        }
+
+        // After all removals, because a full store waits for those.
+        for (family, swept) in swept_families {
+            let now_seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            let scrubbed = Box::pin(store.scrub(&family, now_seconds, &self.progress)).await;
+            if let Some(found) = errors.put_off(scrubbed)? {
+                sum.damaged_objects += found.damaged_objects.saturating_sub(swept.damaged_objects);
+                sum.archived_objects +=
+                    found.archived_objects.saturating_sub(swept.archived_objects);
+                sum.hurt.extend(found.hurt.iter().map(ToString::to_string));
+                sum.hurt.truncate(HURT_MAX);
             }
         }
         errors.first.map_or(Ok(sum), Err)

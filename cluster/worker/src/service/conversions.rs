@@ -61,6 +61,8 @@ pub(super) fn listed(store: &str, listed: ListedBackup) -> pb::VolumeBackup {
             block_size: geometry.block_size.bytes(),
             created_unix_ms: label.created.saturating_mul(1000),
             scheduled: label.scheduled,
+            maker: label.maker,
+            labels: label.labels.into_iter().collect(),
             stored_bytes,
             own_bytes: label.own_bytes,
             kind: if label.file_system { FileSystem } else { Block }.to_string(),

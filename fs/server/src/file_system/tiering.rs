@@ -5,6 +5,7 @@ mod waiting_reads;
 use super::downloads::Downloads;
 use crate::storage::{StorageError, VolumeIo};
 use crate::tier_link::{TierLink, TierMode, TierOrder, TierOrders};
+use spline_backup::ScrubMark;
 use spline_files::{Errno, Ino, MountId};
 use spline_process::clock::Moment;
 use spline_tree::{FileRange, ObjectId, RowError, TierPlace};
@@ -33,6 +34,11 @@ pub(super) enum TierError {
          for NAME@SNAPSHOT: objects={objects}, for example {example}"
     )]
     Lost { objects: u64, example: spline_backup::Error },
+    #[error(
+        "it has damaged objects, put them back or replace their files; `spline fs check NAME \
+         --data` names those: objects={0}"
+    )]
+    Damaged(usize),
     #[error(
         "the volume is too small for the cold data that is to come back; delete files, or run \
          `spline volume resize NAME SIZE`: needed={0}"
@@ -84,6 +90,7 @@ pub(super) enum Job {
     RecordDeaths,
     Delete,
     List,
+    Scrub,
     End,
 }
 
@@ -125,6 +132,8 @@ pub(super) struct Tiering {
     pub(super) copies: VecDeque<WantedCopy>,
     /// What the last listing has missed.
     pub(super) loss: Option<TierError>,
+    /// How far the scrub has come, once that was read from the store.
+    pub(super) scrub: Option<ScrubMark>,
     /// The cold reads of each mount keep its entry alive.
     waiting_reads: BTreeMap<MountId, Weak<WaitingReads>>,
 }
@@ -141,6 +150,7 @@ impl Tiering {
             streams: VecDeque::new(),
             copies: VecDeque::new(),
             loss: None,
+            scrub: None,
             waiting_reads: BTreeMap::new(),
         }
     }
@@ -187,6 +197,7 @@ impl Tiering {
         let orders = self.link.orders();
         if orders.tier != self.orders.tier {
             self.last_runs.clear();
+            self.scrub = None;
             self.downloads.folder.forget();
         }
         self.orders = orders;

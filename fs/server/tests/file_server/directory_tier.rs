@@ -63,6 +63,10 @@ impl DirectoryTier {
         self.dir.path().join("spline1")
     }
 
+    pub(crate) fn scrub_mark(&self) -> PathBuf {
+        self.top().join(FOLDER).join("scrub")
+    }
+
     pub(crate) fn objects(&self) -> Vec<PathBuf> {
         let list = |dir| std::fs::read_dir(dir).into_iter().flatten().map(|it| it.unwrap().path());
         let files = list(self.top().join(FOLDER)).flat_map(list);

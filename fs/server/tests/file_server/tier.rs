@@ -230,6 +230,26 @@ async fn each_server_warns_of_a_lost_object_until_it_is_back() {
 }
 
 #[tokio::test]
+async fn the_scrub_finds_altered_bytes_goes_on_and_each_server_warns_until_they_are_back() {
+    let (first, tier, mut mount, _) = start().await;
+    let mark = || std::fs::read_to_string(tier.scrub_mark()).unwrap_or_default();
+    until(|| !mark().is_empty()).await;
+    let object = tier.objects().remove(0);
+    alter(&object);
+    std::fs::write(tier.scrub_mark(), r#"{"position":0,"seconds":0}"#).unwrap();
+    first.set_after(&tier, DAY_SECONDS).await;
+    first.until_obstacle("damaged objects").await;
+    until(|| mark().starts_with(r#"{"position":0,"#) && mark().contains("damaged")).await;
+
+    let server = first.replace(&tier, &mut mount).await;
+    let _mount = server.mount(2).await;
+    server.until_obstacle("damaged objects").await;
+    alter(&object);
+    server.set_after(&tier, 2 * DAY_SECONDS).await;
+    until(|| !mark().contains("damaged")).await;
+}
+
+#[tokio::test]
 async fn a_listing_notices_the_loss_of_an_object_that_only_a_snapshot_needs() {
     let (server, tier, mut mount, files) = start().await;
     let object = tier.objects().remove(0);

@@ -5,6 +5,7 @@ mod nginx;
 mod nvme;
 mod rights;
 mod routes;
+mod schedules;
 
 use anyhow::Context;
 use serde_json::Value;

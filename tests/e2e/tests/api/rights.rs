@@ -89,7 +89,7 @@ get_task              viewer   404 GET /tasks/TASK
 cancel_task           operator 404 POST /tasks/TASK/cancel
 list_schedules        viewer   200 GET /schedules
 list_schedules        viewer   403 GET /schedules?volume=hidden
-set_schedule          operator 403 PUT /schedules/hidden {"rule":"off"}
+set_schedule          operator 403 PUT /schedules/hidden {"rule":"yearly keep 1"}
 list_tokens           admin    403 GET /tokens
 add_token             admin    403 POST /tokens {"name":"new","role":"admin"}
 remove_token          admin    403 DELETE /tokens/new

@@ -71,7 +71,9 @@ async fn finish_walk(calls: &Calls, name: &VolumeName, action: WalkAction) -> Fi
 fn objects() -> Vec<String> {
     let files = kernel::with(|kernel| kernel.disk(HostId::DIRECTOR).files_with("/tier-"));
     let paths = files.into_iter().map(|(path, _)| path.to_string());
-    paths.filter(|path| !path.ends_with("/owner") && !path.ends_with(".part")).collect()
+    paths
+        .filter(|path| !["/owner", "/scrub", ".part"].iter().any(|end| path.ends_with(end)))
+        .collect()
 }
 
 /// Kills all file servers just after the next upload or deletion. Returns whether one came.

@@ -16,6 +16,7 @@ use spline_metadata::command::snapshots::{Part, SnapshotCommand};
 use spline_metadata::record::Volume;
 use spline_metadata::record::mirrors::Role;
 use spline_metadata::record::snapshots::SnapshotId;
+use spline_metadata::record::tasks::Maker;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_metadata::{MetaState, named};
 use spline_types::{ChunkserverId, CopysetId, Level, SnapshotName, VolumeId, VolumeName};
@@ -43,7 +44,7 @@ pub(crate) enum Origin {
     /// A user.
     Manual,
     /// A schedule, which will also delete it.
-    Schedule,
+    Schedule(Option<Maker>),
     /// A clone or a task, which must be logged within a lease. The snapshot has no name.
     Hidden,
     /// A round of a mirror. As [`Self::Hidden`], but it does without silent sessions.
@@ -267,10 +268,9 @@ impl Snapshots {
             open.extend(volume.session.is_some().then(|| part.clone()));
             parts.push(part);
         }
-        Ok(Attempt {
-            cut: commands::Cut { parts, scheduled: origin == Origin::Schedule, now_ms: unix_ms() },
-            open,
-        })
+        let scheduled = matches!(origin, Origin::Schedule(_));
+        let maker = if let Origin::Schedule(maker) = origin { maker } else { None };
+        Ok(Attempt { cut: commands::Cut { parts, scheduled, maker, now_ms: unix_ms() }, open })
     }
 
     /// Checks what a cut without force needs of a closed volume.

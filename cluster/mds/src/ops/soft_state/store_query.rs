@@ -136,6 +136,8 @@ pub(crate) struct StoredBackup {
     pub(crate) block_size: u32,
     pub(crate) created_ms: u64,
     pub(crate) scheduled: bool,
+    pub(crate) maker: Option<spline_metadata::record::tasks::Maker>,
+    pub(crate) labels: spline_types::Labels,
     pub(crate) stored_bytes: u64,
     pub(crate) own_bytes: u64,
     pub(crate) deleted: bool,

@@ -4,7 +4,7 @@ use super::Tasks;
 use super::store_queries::random_id;
 use crate::clock::unix_ms;
 use crate::ops::file_systems::tiers;
-use crate::ops::soft_state::store_query::Question;
+use crate::ops::soft_state::store_query::{Question, StoredBackup};
 use spline_metadata::MetaState;
 use spline_metadata::command::tasks::TaskCommand;
 use spline_metadata::record::snapshots::SnapshotId;
@@ -157,37 +157,45 @@ impl Tasks {
                 volume,
                 name,
                 scheduled: false,
+                maker: None,
                 full: false,
             })
         })
     }
 
-    /// Deletes a backup. Volumes that were restored from it read on. Returns whether it was there.
-    pub(crate) async fn delete_backup(&self, store: &str, id: &str) -> Result<bool, Refusal> {
+    /// The backup that a deletion means; `None` if it is not there.
+    pub(crate) async fn only_copy(
+        &self,
+        store: &str,
+        id: &str,
+    ) -> Result<Option<StoredBackup>, Refusal> {
         self.may_change("a backup").await?;
         let mut copies = self.find(store, id, |_| false).await?;
         copies.retain(|copy| !copy.deleted);
-        let backup = match &copies[..] {
-            [] => return Ok(false),
-            [only] => only,
-            [one, other, ..] => {
-                return Err(Refusal::precondition(format!(
-                    "several stores have this backup, name one with --store: backup={id} \
-                     stores={},{}",
-                    one.address.store, other.address.store
-                )));
-            }
-        };
-        let Address { store, cluster, .. } = &backup.address;
+        if let [one, other, ..] = &copies[..] {
+            return Err(Refusal::precondition(format!(
+                "several stores have this backup, name one with --store: backup={id} stores={},{}",
+                one.address.store, other.address.store
+            )));
+        }
+        Ok(copies.pop())
+    }
+
+    /// Deletes a backup. Volumes that were restored from it read on.
+    pub(crate) async fn delete_backup(&self, backup: &StoredBackup) -> Result<(), Refusal> {
+        let Address { store, cluster, id, .. } = &backup.address;
         let is_full = self.ask(store, Question::Delete(backup.address.clone())).await?.is_full;
         tracing::info!(backup = id, store, "backup deleted");
+        if let Err(refusal) = self.forget_last_backup(backup).await {
+            tracing::warn!(%refusal, "could not correct a last backup, the next sweep will");
+        }
 
         if is_full
             || self.context.meta_log.peek(|state| state.task_table().has_failed_backup(store))
         {
             self.sweep_soon(store, *cluster != self.cluster()).await;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Orders a sweep, because the space may be needed before the daily one.

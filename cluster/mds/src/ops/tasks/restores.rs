@@ -21,7 +21,11 @@ use spline_metadata::record::tasks::{Address, RowId};
 use spline_metadata::record::tiers::TierMode;
 use spline_metadata::refusal::{Refusal, RefusalKind};
 use spline_types::limits::SEGMENT_BYTES;
-use spline_types::{BlockSize, Level, OnUnavailable, PoolId, VolumeName, volume_spec};
+use spline_types::{BlockSize, LabelChange, Level, OnUnavailable, PoolId, VolumeName, volume_spec};
+
+/// The labels by which Cinder and the CSI driver know a volume as their own. One of another name is
+/// not theirs.
+const OWNERSHIP_LABELS: [&str; 2] = ["cinder", "csi-source"];
 
 /// A volume that was made from a backup.
 pub(crate) struct Restored {
@@ -62,6 +66,7 @@ impl Tasks {
                 check_count(state)?;
                 let tier = tiers::of_restore(state, &backup, size.unwrap_or(backup.size), lazy)?;
                 let pool = usual_pool(state, name, PoolId::DEFAULT);
+                let asked = &with_labels_of(state, &backup, name, asked);
                 let attributes =
                     attributes_of_copy(asked, state, name, pool, backup.kind, backup.key.as_ref())?;
                 let filling = if lazy { Filling::Store } else { Filling::Layer };
@@ -262,6 +267,28 @@ impl Tasks {
         tracing::info!(backup = id, pin = user, "pin removed");
         Ok(true)
     }
+}
+
+/// Puts the labels of a backup before those that the caller sets or removes, so that the group
+/// schedules of the original cover the new volume. A backup from below level 8 has none, but the
+/// original may still be known.
+fn with_labels_of(
+    state: &MetaState,
+    backup: &StoredBackup,
+    name: &VolumeName,
+    asked: &volume_spec::Attributes,
+) -> volume_spec::Attributes {
+    let is_own = backup.address.cluster == state.cluster();
+    let labels = match state.owner(backup.address.volume) {
+        _ if !state.has_pools() => return asked.clone(),
+        Some(original) if is_own && backup.labels.is_empty() => &original.attributes.labels,
+        _ => &backup.labels,
+    };
+    let kept = labels.iter().filter(|(key, _)| {
+        backup.volume == name.as_str() || !OWNERSHIP_LABELS.contains(&key.as_str())
+    });
+    let kept = kept.filter_map(|(key, value)| LabelChange::setting(&format!("{key}={value}")).ok());
+    volume_spec::Attributes { labels: kept.chain(asked.labels.clone()).collect(), ..asked.clone() }
 }
 
 /// The clone over a backup, still without segments.

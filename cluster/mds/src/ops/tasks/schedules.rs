@@ -10,11 +10,11 @@ use crate::ops::soft_state::store_query::{Question, StoredBackup};
 use spline_metadata::MetaState;
 use spline_metadata::access::Operation;
 use spline_metadata::command::tasks::TaskCommand;
-use spline_metadata::record::tasks::{Address, Backup, RowId, Schedule, Work};
+use spline_metadata::record::tasks::{Address, Backup, Maker, RowId, Schedule, Work};
 use spline_metadata::refusal::Refusal;
 use spline_metadata::schedule_rule::{Rule, name_at};
 use spline_types::limits::{VOLUME_BACKUPS_MAX, VOLUME_SNAPSHOTS_MAX};
-use spline_types::{Era, VolumeName};
+use spline_types::{Level, VolumeName};
 
 /// Stands for the user in the audit log, for what a schedule has ordered.
 const CAUSE: &str = "(schedule)";
@@ -47,6 +47,7 @@ impl Tasks {
         name: &VolumeName,
         store: Option<&str>,
         rule: Rule,
+        maker: Maker,
     ) -> Result<Option<ScheduleInfo>, Refusal> {
         let rule = checked(rule, store.is_some())?;
         self.may_change("a schedule").await?;
@@ -59,12 +60,14 @@ impl Tasks {
         };
 
         let meta_log = &self.context.meta_log;
+        let set_by = (meta_log.peek(MetaState::level) >= Level::SCHEDULE_MAKERS).then_some(maker);
         let find = |state: &MetaState| {
-            let (id, row) = state.task_table().schedule_of(volume, store.as_deref())?;
+            let (id, row) = state.task_table().schedule_for(volume, store.as_deref(), set_by)?;
             ScheduleInfo::of(state, id, row)
         };
-        let command = meta_log
-            .peek(|state| state.schedule_command(volume, store.clone(), rule.clone(), unix_ms()))?;
+        let command = meta_log.peek(|state| {
+            state.schedule_command(volume, store.clone(), rule.clone(), set_by, unix_ms())
+        })?;
         // Only a new row is not stale.
         if let Some(stale) = meta_log.read(find).await?.filter(|old| old.is_stale) {
             self.log(TaskCommand::Unschedule(vec![stale.id])).await?;
@@ -74,11 +77,12 @@ impl Tasks {
         meta_log.read(find).await
     }
 
-    /// Removes such a schedule. An empty name means all stores.
+    /// Removes such schedules, as far as `maker` may. An empty name means all stores.
     pub(crate) async fn unschedule(
         &self,
         name: &VolumeName,
         store: Option<&str>,
+        maker: Maker,
     ) -> Result<(), Refusal> {
         self.may_change("a schedule").await?;
         let mut meant = self.schedules(Some(name), store.is_some()).await?;
@@ -86,7 +90,20 @@ impl Tasks {
             let store = Some(self.store(store).await?.name);
             meant.retain(|schedule| schedule.row.store == store);
         }
-        if meant.iter().any(|schedule| schedule.row.membership.is_some()) {
+
+        let may_remove = |schedule: &ScheduleInfo| match schedule.row.maker() {
+            Some(Maker::Group) => false,
+            Some(Maker::Admin) => maker.is_admins(),
+            Some(Maker::Operator) | None => true,
+        };
+        let (meant, kept): (Vec<_>, Vec<_>) = meant.into_iter().partition(may_remove);
+        if !maker.is_admins() && meant.is_empty() && !kept.is_empty() {
+            return Err(Refusal::denied(format!(
+                "an admin has set this schedule, so only an admin may turn it off: name={name}"
+            )));
+        }
+        let is_alone = |kept: &ScheduleInfo| meant.iter().all(|it| it.row.store != kept.row.store);
+        if maker.is_admins() && kept.iter().any(is_alone) {
             return Err(Refusal::precondition(format!(
                 "a group schedule covers this volume, and would set it again; change the volume's \
                  labels, give it a rule of its own, or turn the group schedule off: name={name}"
@@ -125,12 +142,13 @@ impl Tasks {
     pub(in crate::ops) async fn run_schedule(&self, id: RowId) -> Result<(), Refusal> {
         let look = |state: &MetaState| {
             let schedule = state.task_table().schedules.get(&id)?;
-            Some((state.volume(schedule.volume)?.name.clone(), schedule.store.clone()))
+            Some((state.volume(schedule.volume)?.name.clone(), schedule.clone()))
         };
-        let Some((name, store)) = self.context.meta_log.read(look).await? else { return Ok(()) };
-        let (kind, result) = match store {
-            Some(store) => ("backup", self.scheduled_backup(&name, &store).await),
-            None => ("snapshot", self.scheduled_snapshot(&name).await),
+        let Some((name, row)) = self.context.meta_log.read(look).await? else { return Ok(()) };
+        let maker = self.context.meta_log.peek(|state| state.recorded_maker(&row));
+        let (kind, result) = match row.store {
+            Some(store) => ("backup", self.scheduled_backup(&name, &store, maker).await),
+            None => ("snapshot", self.scheduled_snapshot(&name, maker).await),
         };
         self.context.metrics.tasks.schedule_ran(kind, result.is_ok());
 
@@ -146,23 +164,33 @@ impl Tasks {
         }
     }
 
-    async fn scheduled_snapshot(&self, volume: &VolumeName) -> Result<(), Refusal> {
+    async fn scheduled_snapshot(
+        &self,
+        volume: &VolumeName,
+        maker: Option<Maker>,
+    ) -> Result<(), Refusal> {
         let name = self.context.meta_log.peek(|state| {
             free_snapshot_name(volume, unix_ms(), &|name| state.snapshot_named(name).is_ok())
         });
         let names = [name?];
-        let cut = self.snapshots.cut(&names, Origin::Schedule, false);
+        let cut = self.snapshots.cut(&names, Origin::Schedule(maker), false);
         audit::unasked(&self.context, CAUSE, "snapshot.create", &[("name", names[0].as_str())], cut)
             .await
             .map(drop)
     }
 
-    async fn scheduled_backup(&self, volume: &VolumeName, store: &str) -> Result<(), Refusal> {
+    async fn scheduled_backup(
+        &self,
+        volume: &VolumeName,
+        store: &str,
+        maker: Option<Maker>,
+    ) -> Result<(), Refusal> {
         let start = async {
             self.writable_store(store).await?;
             let cut = self.snapshots.cut_hidden(volume).await?;
             let backup = self.new_backup(cut.id, store, Some(&name_at(unix_ms())))?;
-            self.log(TaskCommand::Start(Work::Backup(Backup { scheduled: true, ..backup }))).await
+            let backup = Backup { scheduled: true, maker, ..backup };
+            self.log(TaskCommand::Start(Work::Backup(backup))).await
         };
         let details = [("source", volume.as_str()), ("store", store)];
         audit::unasked(&self.context, CAUSE, "backup.create", &details, start).await.map(drop)
@@ -190,9 +218,7 @@ impl Tasks {
 
             let backups = self.backups_of(&store, volume).await?;
             // The rule may have changed while the store was asked.
-            let row = row().await?;
-            let from = self.context.meta_log.peek(|state| state.deletable_from(id));
-            for backup in row.map(|row| expired(&row.rule, &backups, from)).unwrap_or_default() {
+            for backup in self.context.meta_log.read(|state| expired(state, id, &backups)).await? {
                 if self.context.meta_log.peek(|state| state.is_kept_for_restore(backup)) {
                     continue;
                 }
@@ -256,8 +282,15 @@ fn snapshot_name(volume: &VolumeName, time_ms: u64) -> Result<VolumeName, Refusa
 }
 
 /// A backup that is not sound expires like any other, but takes the place of no sound one.
-fn expired<'a>(rule: &Rule, backups: &'a [StoredBackup], from: Era) -> Vec<&'a Address> {
-    let deletable = backups.iter().filter(|backup| backup.scheduled && backup.era >= from);
+fn expired<'a>(state: &MetaState, id: RowId, backups: &'a [StoredBackup]) -> Vec<&'a Address> {
+    let Some(row) = state.task_table().schedules.get(&id) else { return Vec::new() };
+    let rule = &row.rule;
+    let from = state.deletable_from(id);
+    let presumed = state.presumed_maker(row.volume, row.store.as_deref());
+    let deletable = backups.iter().filter(|backup| {
+        backup.scheduled && backup.era >= from && backup.maker.or(presumed) == row.maker()
+    });
+
     let scheduled = || deletable.clone().map(|backup| (backup.created_ms, backup));
     let sound = rule.expired(scheduled().filter(|(_, backup)| backup.is_sound()).collect());
     let damaged =

@@ -183,6 +183,7 @@ impl Tasks {
         }
         let is_clean = self.clear_up(name).await?;
         self.log(TaskCommand::RemoveStore(name.to_owned())).await?;
+        self.last_backups.request();
         tracing::info!(name, pins_or_parts_left = !is_clean, "backup store removed");
         Ok(true)
     }

@@ -121,10 +121,14 @@ impl Lab {
 
     /// Hidden without a name; scheduled if that begins with `auto`.
     fn cut(&mut self, volume: VolumeId, name: &str) -> SnapshotId {
+        self.cut_by(volume, name, None)
+    }
+
+    fn cut_by(&mut self, volume: VolumeId, name: &str, maker: Option<Maker>) -> SnapshotId {
         let row = self.state.volume(volume).unwrap();
         let id = SnapshotId { volume, era: row.lineage.era };
         let parts = vec![Part { id, epoch: row.epoch, name: name.parse().ok() }];
-        let cut = Cut { parts, scheduled: name.starts_with("auto"), now_ms: self.now };
+        let cut = Cut { parts, scheduled: name.starts_with("auto"), maker, now_ms: self.now };
         self.change(SnapshotCommand::BeginCut(cut.clone()));
         self.change(SnapshotCommand::FinishCut(cut));
         id
@@ -139,6 +143,7 @@ impl Lab {
             volume: "v".into(),
             name: "n".into(),
             scheduled: true,
+            maker: None,
             full: false,
         }
     }

@@ -23,6 +23,8 @@ pub(in crate::ops) enum Job {
     Tidy(String),
     /// A schedule.
     Run(RowId),
+    /// The comparison of the volumes' last backups with the stores.
+    LastBackups,
 }
 
 /// The schedules whose expired backups are still to be deleted, with their stores.
@@ -100,6 +102,7 @@ impl Tasks {
                 .into_iter()
                 .cloned()
                 .map(Job::Tidy)
+                .chain(self.last_backups.is_due(state, workers).then_some(Job::LastBackups))
                 .chain(due.into_iter().map(Job::Run))
                 .collect()
         }))

@@ -2,6 +2,7 @@
 //! the other.
 
 use super::Tasks;
+use super::last_backups::finds_damage;
 use crate::clock::unix_ms;
 use crate::ops::file_systems::cold_data::is_for_another_worker;
 use crate::ops::soft_state::store_query::{Question, Sighting};
@@ -168,6 +169,9 @@ impl Tasks {
         let how = ending.name();
         if let Answer::Row(id) = self.log(TaskCommand::End(attempt, progress, ending)).await? {
             let task = self.context.meta_log.peek(|state| state.task_table().task(id).cloned())?;
+            if task.ended_ms > 0 && finds_damage(&task.work) {
+                self.last_backups.request();
+            }
             let (kind, target, state) = (task.work.kind(), task.target, task.stage.name());
             self.context.metrics.tasks.attempt_ended(kind, how);
             match task.error.as_str() {

@@ -1,7 +1,7 @@
 //! Decides when each job of a tier is due, runs it, and tells what hinders it.
 
 use super::steps::{self, linger, look};
-use super::{compaction, deletion, leaving, losses, packing, reconciling};
+use super::{compaction, deletion, leaving, losses, packing, reconciling, scrub};
 use crate::file_system::engine::Engine;
 use crate::file_system::shared::Shared;
 use crate::file_system::tiering::{Job, LastRun, TierError, TierResult, now_seconds};
@@ -9,15 +9,16 @@ use crate::storage::StorageError;
 use crate::tier_link::{TierEvent, TierMode, TierOrder, TierStatus};
 use spline_process::clock::Moment;
 use spline_tree::{ObjectClass, ObjectId};
+use spline_types::Level;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-pub(in crate::file_system) const MOVES: [Job; 4] =
-    [Job::Reconcile, Job::Pack, Job::Compact, Job::Leave];
-pub(in crate::file_system) const DELETION: [Job; 4] =
-    [Job::RecordDeaths, Job::Delete, Job::List, Job::End];
+pub(in crate::file_system) const MOVES: &[Job] =
+    &[Job::Reconcile, Job::Pack, Job::Compact, Job::Leave];
+pub(in crate::file_system) const DELETION: &[Job] =
+    &[Job::RecordDeaths, Job::Delete, Job::List, Job::Scrub, Job::End];
 /// Time between two looks at what is due.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The pause after a failure doubles from the first to the second.
@@ -29,12 +30,12 @@ const SILENCE_SHOWN_AFTER: Duration = Duration::from_secs(5);
 
 pub(in crate::file_system) async fn run_jobs(
     shared: Rc<Shared>,
-    jobs: [Job; 4],
+    jobs: &'static [Job],
 ) -> Result<Infallible, StorageError> {
     loop {
         shared.until(|it| it.tier.exists() && it.is_serving() && !it.opening.is_snapshot).await;
         let mut has_run = false;
-        for job in jobs {
+        for &job in jobs {
             let wait = wait(&shared.engine(), job, Moment::now());
             if !wait.as_ref().is_ok_and(|wait| *wait != Some(Duration::ZERO)) {
                 run_once(&shared, job, wait.err()).await?;
@@ -91,6 +92,7 @@ async fn execute(shared: &Shared, job: Job, order: Option<&TierOrder>) -> TierRe
         Job::RecordDeaths => deletion::record_deaths(shared, order).await,
         Job::Delete => deletion::delete_expired(shared, order).await,
         Job::List => losses::list(shared, order).await,
+        Job::Scrub => scrub::run(shared).await,
         Job::End => deletion::end(shared, order).await,
     };
 
@@ -143,10 +145,13 @@ fn wait_by_rows(engine: &Engine, job: Job) -> TierResult<Option<Duration>> {
             let age = Duration::from_secs(listed_seconds.abs_diff(now_seconds()));
             Ok(Some(losses::list_period(order).saturating_sub(age)))
         }
+        Job::Scrub if is_own && engine.store.io().level() >= Level::STORE_SCRUBS => {
+            at_once(is_on && is_in_use()?)
+        }
         Job::End if order.mode == TierMode::Off => {
             at_once(state.totals.objects == 0 || (!is_own && !is_in_use()?))
         }
-        Job::Pack | Job::List | Job::End => Ok(None),
+        Job::Pack | Job::List | Job::Scrub | Job::End => Ok(None),
     }
 }
 
@@ -162,7 +167,7 @@ fn pending_jobs(engine: &Engine, now: Moment) -> Vec<PendingJob> {
         let due_in = wait(engine, job, now).unwrap_or(Some(Duration::ZERO))?;
         Some(PendingJob { job, due_in })
     };
-    MOVES.into_iter().chain(DELETION).filter_map(pending).collect()
+    MOVES.iter().chain(DELETION).copied().filter_map(pending).collect()
 }
 
 /// The time until any job is due.
@@ -204,6 +209,9 @@ fn obstacle(engine: &Engine, pending: &[PendingJob]) -> Option<String> {
     let mut failures = tier.last_runs.iter().filter(|(job, _)| is_wanted(**job));
     let of_job = failures.find_map(|(_, last)| last.failure.clone());
     let of_job = of_job.or_else(|| tier.loss.clone().filter(|_| is_wanted(Job::List)));
+    let damaged = tier.scrub.as_ref().map_or(0, |mark| mark.damaged.len());
+    let is_damaged = damaged > 0 && is_wanted(Job::Scrub);
+    let of_job = of_job.or_else(|| is_damaged.then_some(TierError::Damaged(damaged)));
 
     let text = if tier.downloads.folder.silent_for() >= SILENCE_SHOWN_AFTER {
         "it does not answer, check it and the way to it".to_owned()

@@ -141,7 +141,7 @@ fn a_clone_shares_the_damage_of_its_parent() {
     let parent = state.volume(PLAIN).expect("exists").clone();
     let id = SnapshotId { volume: PLAIN, era: parent.lineage.era };
     let parts = vec![Part { id, epoch: parent.epoch, name: "base".parse().ok() }];
-    let cut = Cut { parts, scheduled: false, now_ms: 1 };
+    let cut = Cut { parts, scheduled: false, maker: None, now_ms: 1 };
     for command in [SnapshotCommand::BeginCut(cut.clone()), SnapshotCommand::FinishCut(cut)] {
         state.apply(&Command::Snapshots(command)).expect("is cut");
     }

@@ -246,7 +246,7 @@ fn copysets_hear_of_a_cut_that_nobody_reads_or_writes() {
             name: "new".parse().ok(),
         };
         let list = Order::Living { before: part.next_era(), eras: vec![Era::FIRST, lineage.era] };
-        let cut = Cut { parts: vec![part], scheduled: false, now_ms: 2 };
+        let cut = Cut { parts: vec![part], scheduled: false, maker: None, now_ms: 2 };
         for command in [
             SnapshotCommand::Done(vec![Done { volume: A, order, copysets }]),
             SnapshotCommand::BeginCut(cut.clone()),

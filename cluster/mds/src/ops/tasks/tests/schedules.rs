@@ -77,6 +77,7 @@ fn a_rule_with_a_zone_waits_for_its_level_and_logs_the_times_of_the_leader() {
             VOLUME,
             None,
             "daily at 12:00 Asia/Tokyo keep 1".parse().unwrap(),
+            None,
             1,
         )
     };
@@ -143,4 +144,61 @@ fn a_group_deletes_nothing_that_another_rule_has_made() {
     assert_eq!(lab.warnings(false), "schedule_stale");
     follow(&mut lab, set("", "every 1h keep 1"));
     assert_eq!(lab.warnings(false), "");
+}
+
+impl Lab {
+    fn follow(&mut self, prefix: &str, selectors: &[&str], rule: &str) -> ScheduleGroup {
+        let selectors = selectors.iter().map(ToString::to_string).collect();
+        let group = ScheduleGroup { prefix: prefix.into(), selectors, store: None };
+        let set = GroupSchedule(group.clone(), rule.parse().unwrap());
+        self.apply(Command::Operations(set)).unwrap();
+        while let Some(step) = self.state.group_schedule_step(self.now) {
+            self.apply(Command::Operations(step)).unwrap();
+        }
+        group
+    }
+
+    fn schedule_by(&mut self, maker: Maker) -> RowId {
+        let rule = "every 1h keep 1".parse().unwrap();
+        self.log(self.state.schedule_command(VOLUME, None, rule, Some(maker), self.now).unwrap());
+        self.state.task_table().schedule_for(VOLUME, None, Some(maker)).unwrap().0
+    }
+}
+
+#[test]
+fn the_narrower_group_wins_from_its_level_on_and_the_counts_say_so() {
+    for (level, expected) in
+        [(Level::OPERATIONS, [(1, 0), (0, 1), (0, 1)]), (Level::newest(), [(0, 1), (1, 0), (0, 1)])]
+    {
+        let mut lab = Lab::new();
+        lab.apply(Command::RaiseLevel { level, force: true }).unwrap();
+        let groups = [
+            lab.follow("", &[], "daily keep 7"),
+            lab.follow("v", &[], "every 1h keep 24"),
+            lab.follow("", &["!scratch"], "weekly keep 1"),
+        ];
+        let counts = groups.map(|group| lab.state.count_group(&group));
+        assert_eq!(counts.map(|it| (it.volumes, it.overridden)), expected);
+    }
+}
+
+#[test]
+fn each_rule_deletes_only_what_it_has_made() {
+    let mut lab = Lab::new();
+    lab.apply(Command::RaiseLevel { level: Level::newest(), force: true }).unwrap();
+    let operators = lab.schedule_by(Maker::Operator);
+    lab.follow("", &[], "every 1h keep 2");
+    let (group, _) = lab.state.task_table().schedule_of(VOLUME, None).expect("it runs beside");
+    assert_eq!(lab.state.task_table().due(HOUR), [operators], "they take turns");
+
+    let of_group = [lab.cut(VOLUME, "auto1"), lab.cut_by(VOLUME, "auto2", Some(Maker::Group))];
+    let own = ["auto3", "auto4"].map(|name| lab.cut_by(VOLUME, name, Some(Maker::Operator)));
+    let left = [of_group[0], of_group[1], own[1]];
+    assert_eq!(lab.run(operators), left);
+    assert_eq!(lab.run(group), left);
+
+    let admins = lab.schedule_by(Maker::Admin);
+    assert_eq!(lab.state.task_table().schedules.len(), 1, "it replaces both");
+    let new = ["auto5", "auto6"].map(|name| lab.cut_by(VOLUME, name, Some(Maker::Admin)));
+    assert_eq!(lab.run(admins), [&left, &new[1..]].concat());
 }

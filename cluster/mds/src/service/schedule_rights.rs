@@ -1,0 +1,127 @@
+//! Refuses a token that is no admin's whatever would delete or end what an admin's schedule makes.
+//!
+//! Called by the services before they act. The removal of a volume is not refused: it takes the
+//! snapshots along, and the backups stay.
+
+use crate::ops::leadership::Leadership;
+use crate::ops::soft_state::store_query::StoredBackup;
+use spline_metadata::MetaState;
+use spline_metadata::record::Volume;
+use spline_metadata::record::tasks::{Address, Maker, RowId};
+use spline_metadata::refusal::Refusal;
+use spline_rpc::token;
+use spline_types::{LabelChange, VolumeId, VolumeName};
+
+/// As whom the caller sets a schedule.
+pub(super) fn maker() -> Maker {
+    if token::is_admin() { Maker::Admin } else { Maker::Operator }
+}
+
+/// Refuses with `why` if the caller is no admin, and the change `needs_admin`.
+async fn ensure(
+    leadership: &Leadership,
+    why: String,
+    needs_admin: impl Fn(&MetaState) -> bool + Send + Sync,
+) -> Result<(), Refusal> {
+    if !token::is_admin() && leadership.context.meta_log.read(|state| needs_admin(state)).await? {
+        return Err(Refusal::denied(why));
+    }
+    Ok(())
+}
+
+/// Whether an admin's schedule has made a scheduled backup. Of another cluster's that records no
+/// maker, it must be assumed.
+fn is_admins(state: &MetaState, backup: &Address, recorded: Option<Maker>) -> bool {
+    let presumed = if backup.cluster == state.cluster() {
+        state.presumed_maker(backup.volume, Some(backup.store.as_str()))
+    } else {
+        Some(Maker::Admin)
+    };
+    recorded.or(presumed).is_some_and(Maker::is_admins)
+}
+
+/// For the deletion of a backup.
+pub(super) async fn ensure_own_backup(
+    leadership: &Leadership,
+    backup: &StoredBackup,
+) -> Result<(), Refusal> {
+    let why = format!(
+        "only an admin may delete a backup that an admin's schedule has made, or may have: \
+         backup={}",
+        backup.address.id
+    );
+    ensure(leadership, why, |state| {
+        backup.unreadable || backup.scheduled && is_admins(state, &backup.address, backup.maker)
+    })
+    .await
+}
+
+/// For the cancellation of a task, or of its warning.
+pub(super) async fn ensure_own_task(leadership: &Leadership, id: RowId) -> Result<(), Refusal> {
+    let why = format!("only an admin may cancel a backup of an admin's schedule: task={id}");
+    ensure(leadership, why, |state| {
+        let backup = state.task_table().task(id).ok().and_then(|task| task.work.backup());
+        backup.is_some_and(|it| it.scheduled && is_admins(state, &it.address, it.maker))
+    })
+    .await
+}
+
+/// For the deletion of a snapshot, or a new name, which takes it from its schedule.
+pub(super) async fn ensure_own_snapshot(
+    leadership: &Leadership,
+    name: &VolumeName,
+) -> Result<(), Refusal> {
+    let why = format!(
+        "only an admin may delete or rename a snapshot that an admin's schedule has made; that \
+         schedule deletes it in time: name={name}"
+    );
+    ensure(leadership, why, |state| {
+        state.snapshot_named(name).is_ok_and(|(id, row)| {
+            let maker = row.maker.or_else(|| state.presumed_maker(id.volume, None));
+            // No schedule would ever delete those that a removed volume has left.
+            row.scheduled
+                && state.volume(id.volume).is_some()
+                && maker.is_some_and(Maker::is_admins)
+        })
+    })
+    .await
+}
+
+/// For a change of a volume's labels.
+pub(super) async fn ensure_labels_keep_groups(
+    leadership: &Leadership,
+    name: &VolumeName,
+    changes: &[LabelChange],
+) -> Result<(), Refusal> {
+    ensure(leadership, leaving(name), |state| {
+        state.volume_named(name).is_some_and(|volume| {
+            let mut changed = volume.clone();
+            if let Ok(labels) = LabelChange::apply(changes, volume.attributes.labels.clone()) {
+                changed.attributes.labels = labels;
+            }
+            state.leaves_group(volume, &changed)
+        })
+    })
+    .await
+}
+
+/// For a new name of a volume, also of one in the trash.
+pub(super) async fn ensure_name_keeps_groups(
+    leadership: &Leadership,
+    id: VolumeId,
+    name: &VolumeName,
+) -> Result<(), Refusal> {
+    ensure(leadership, leaving(name), |state| {
+        state.owner(id).is_some_and(|volume| {
+            state.leaves_group(volume, &Volume { name: name.clone(), ..volume.clone() })
+        })
+    })
+    .await
+}
+
+fn leaving(name: &VolumeName) -> String {
+    format!(
+        "this would take the volume out of a group schedule, which only an admin may do: \
+         name={name}"
+    )
+}
