@@ -55,7 +55,7 @@ plain_message! {
 }
 
 /// What becomes of the secret with which a host authenticates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SecretChange {
     /// It gets one, unless it has one.
