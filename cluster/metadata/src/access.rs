@@ -56,6 +56,8 @@ pub enum Operation {
     Demote,
     /// A backup is restored into it.
     RestoreInPlace,
+    /// A diff is written to it, in a session that is open already.
+    LoadDiff,
 }
 
 /// A volume may be in several states at once.
@@ -158,7 +160,7 @@ impl Operation {
                 InTrash, MoveInDoubt, OldCopy, Moved, Unfinished, Moving, MoveSource, Loading, Lost,
                 Overwritten, Unformatted, Mirrored, AwaitsEncryption,
             ],
-            Self::Transfer => &[Lost],
+            Self::Transfer | Self::LoadDiff => &[Lost],
             Self::Demote => &[RollingBack, Overwritten, Protected, ExportedOverNvme, Open],
             Self::RestoreInPlace => &[
                 InTrash, MoveInDoubt, OldCopy, Standby, Superseded, RollingBack, Protected,
@@ -181,7 +183,8 @@ impl Operation {
             Self::Delete => &[Protected, ExportedOverNvme],
             Self::Open | Self::OpenAsOwner | Self::Configure | Self::MoveKeepingName
             | Self::Adopt | Self::Tier | Self::Serve | Self::Mirror | Self::Transfer
-            | Self::Demote | Self::Mount | Self::OpenToEncrypt | Self::RestoreInPlace => &[],
+            | Self::Demote | Self::Mount | Self::OpenToEncrypt | Self::RestoreInPlace
+            | Self::LoadDiff => &[],
         }
     }
 
@@ -194,6 +197,7 @@ impl Operation {
             Self::Mirror | Self::Transfer => "mirrored",
             Self::Demote => "demoted",
             Self::RestoreInPlace => "restored in place",
+            Self::LoadDiff => "given a diff",
             Self::ExportOverNvme => "exported over NVMe",
             Self::Resize => "resized",
             Self::Rename => "renamed",

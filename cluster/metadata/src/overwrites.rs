@@ -314,6 +314,7 @@ impl MetaState {
     fn begin_load(&mut self, base: SnapshotId, epoch: Epoch) -> Result<(), Refusal> {
         let volume = self.existing(base.volume)?;
         volume.require_session(epoch)?;
+        self.permit(volume, Operation::LoadDiff)?;
         self.snapshots.listed(base)?;
 
         let history = self.history();

@@ -1,4 +1,4 @@
-//! One attempt at a restore in place: opens the volume, checks, asks for leave to write, and writes.
+//! One attempt at a restore in place: opens the volume, makes the checks, and writes.
 
 use super::conversions::{self, Failure};
 use crate::Shared;

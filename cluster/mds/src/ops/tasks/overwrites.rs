@@ -66,8 +66,8 @@ impl Tasks {
         let backup = self.existing(&asked.store, &asked.id).await?;
         ensure_fits(&backup, volume)?;
         self.context.meta_log.peek(|state| state.may_restore_in_place(volume, backup.size))?;
-        // No guest has the session of a marked volume.
-        let force = asked.force || volume.overwrite.is_some();
+        // No guest has the session of a volume whose mark is certain.
+        let force = asked.force || info.overwrite.as_ref().is_some_and(|it| !it.is_in_doubt);
         volumes.permit(&info, Operation::RestoreInPlace, force)?;
         self.snapshots.prepare_rollback(volume, force).await?;
         if !asked.confirmed && !is_own(&backup, volume, &self.cluster()) {
