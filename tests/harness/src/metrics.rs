@@ -7,6 +7,8 @@ use std::time::Duration;
 
 /// Time limit for an answer. A suspended process never answers.
 const LIMIT: Duration = Duration::from_secs(10);
+/// Every process accepts it, because its page is beyond loopback in a network namespace.
+pub(crate) const TOKEN: &str = "harness";
 
 /// The metrics as text.
 ///
@@ -15,7 +17,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 pub fn page(address: SocketAddr) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
+    let head = format!("Host: test\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close");
+    stream.write_all(format!("GET /metrics HTTP/1.1\r\n{head}\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     ensure!(text.starts_with("HTTP/1.1 200"), "no metrics: {text}");

@@ -129,7 +129,7 @@ impl Process {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = self.command();
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        command.envs(&self.variables);
+        command.env("SPLINE_METRICS_TOKEN", crate::metrics::TOKEN).envs(&self.variables);
         let child = command
             .spawn()
             .with_context(|| format!("can not start: binary={}", self.binary.display()))?;

@@ -5,5 +5,6 @@ mod host_registry;
 mod hosts;
 mod plain_nbd;
 mod roles;
+mod scrapers;
 mod tenants;
 mod tokens;

@@ -1,5 +1,5 @@
-//! Warnings of plain text, of certificates, of the authority, and of workers that other hosts can
-//! not reach.
+//! Warnings of plain text, of certificates, of the authority, of scrapers without a token, and of
+//! workers that other hosts cannot reach.
 
 use super::phrases::{LINES_MAX, span};
 use crate::condition::Kind;
