@@ -60,7 +60,12 @@ pub struct Options<'a> {
 /// # Errors
 /// Those of the file system.
 pub fn create_private(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).create(true).truncate(true).mode(OWNER_ONLY).open(path)
+    let file =
+        links::open(File::options().read(true).write(true).create(true).mode(OWNER_ONLY), path)?;
+    if file.metadata()?.len() > 0 {
+        file.set_len(0)?;
+    }
+    Ok(file)
 }
 
 /// Replaces or creates a file. Readers find the old content or the new one, never a part. So does

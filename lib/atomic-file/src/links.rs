@@ -5,7 +5,7 @@
 //! plain ones.
 
 use crate::Owner;
-use nix::fcntl::AtFlags;
+use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl};
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK, O_PATH};
 use nix::unistd::{fchownat, geteuid};
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -159,6 +159,7 @@ pub fn follow(path: &Path) -> io::Result<Pinned> {
 }
 
 /// Opens a file. The options must not truncate, because the file is checked after it is opened.
+/// Their custom flags may be replaced.
 ///
 /// # Errors
 /// Those of the file system; or another user controls a name on the way, and has put a link or a
@@ -174,7 +175,14 @@ pub fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
         opened => opened?,
     };
     let found = file.metadata()?;
-    if found.is_file() && !pinned.is_hard_link(&found) { Ok(file) } else { Err(refusal(path)) }
+    if !found.is_file() || pinned.is_hard_link(&found) {
+        return Err(refusal(path));
+    }
+
+    // Only the open was not to wait for a pipe.
+    let flags = OFlag::from_bits_retain(fcntl(&file, FcntlArg::F_GETFL)?);
+    fcntl(&file, FcntlArg::F_SETFL(flags - OFlag::O_NONBLOCK))?;
+    Ok(file)
 }
 
 /// As [`File::create`].

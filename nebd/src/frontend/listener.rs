@@ -82,6 +82,8 @@ impl Listener {
     /// # Errors
     /// If another process listens there, the path is not a socket, or it cannot be bound.
     pub fn unix(path: &Path) -> anyhow::Result<Self> {
+        let pinned = spline_atomic_file::links::pin(path)
+            .with_context(|| format!("listen on {}", path.display()))?;
         if let Ok(metadata) = std::fs::symlink_metadata(path) {
             if !metadata.file_type().is_socket() {
                 bail!("listen path is not a socket, choose another path: path={}", path.display());
@@ -95,7 +97,7 @@ impl Listener {
                     path.display()
                 );
             }
-            std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+            std::fs::remove_file(&pinned).with_context(|| format!("remove {}", path.display()))?;
         }
         let socket = socket(AddressFamily::UNIX)?;
         SocketAddrUnix::new(path)

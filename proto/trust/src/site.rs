@@ -8,7 +8,6 @@ use crate::tls::{Anchor, PeerCheck};
 use crate::{Certificate, Credentials, Fingerprint, Policy, Refusal, Role, Trust};
 use rustls::pki_types::ServerName;
 use std::io;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -125,10 +124,6 @@ impl Trust {
         let check = PeerCheck::new(Anchor::Pinned(pinned), None);
         let config = check.server(&*self.own()?).map_err(io::Error::other)?;
         secured(TlsAcceptor::from(Arc::new(config)).accept(tcp).await, &check)
-    }
-
-    fn is_simulated(&self) -> bool {
-        self.simulated_peer(Ipv4Addr::UNSPECIFIED.into()).is_some()
     }
 
     fn own(&self) -> io::Result<Arc<Credentials>> {

@@ -20,7 +20,7 @@ use crate::storage::tables::{ReadLock, Store, TABLES};
 use anyhow::{Context, bail, ensure};
 use catalogue_fetch::{Found, Gathering, Search};
 use futures_util::future::LocalBoxFuture;
-use spline_atomic_file::{create_private, sync_directory};
+use spline_atomic_file::{create_private, links, sync_directory};
 use spline_metadata::MetaState;
 use spline_metadata::command::Command;
 use spline_metadata::record::audit::{End, Entry};
@@ -290,7 +290,7 @@ fn record_flags(state: &mut MetaState, request: Restore, now_ms: u64) -> anyhow:
 /// Reads the tables of a data directory. Works on a copy, because opening them writes.
 fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetadataCopy, ReadLock)> {
     let path = from.display();
-    let mut tables = File::open(from.join(TABLES))
+    let mut tables = links::open(File::options().read(true), &from.join(TABLES))
         .with_context(|| format!("not a copy of a metadata server's data_dir: path={path}"))?;
     let Some(lock) = ReadLock::take(tables.try_clone()?) else {
         bail!("a metadata server runs on this directory, stop it first: path={path}");

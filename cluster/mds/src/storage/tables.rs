@@ -139,7 +139,10 @@ impl Store {
     /// If the file can not be read or written, another process uses it, or its format is unknown.
     pub fn open(path: &Path) -> io::Result<Self> {
         // The rows have the secrets of NVMe hosts. redb would create the file for all to read.
-        File::options().append(true).create(true).mode(OWNER_ONLY).open(path)?;
+        spline_atomic_file::links::open(
+            File::options().append(true).create(true).mode(OWNER_ONLY),
+            path,
+        )?;
         let database =
             Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(|error| {
                 failed(&format!("can not open the tables: path={}", path.display()), error)

@@ -60,7 +60,7 @@ pub(crate) fn entry(authority: Authority) -> (Fingerprint, Arc<Authority>) {
 /// # Errors
 /// If it can not be read, is damaged, or of an unknown version.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Keys> {
-    let keys = match fs::read(path) {
+    let keys = match spline_atomic_file::links::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Keys::new()),
         bytes => bytes.map_err(anyhow::Error::new).and_then(|bytes| decode(&bytes)),
     };
