@@ -4,7 +4,8 @@
 use crate::coverage;
 use crate::plan::{
     FIRST_CODING_SEED, FIRST_FILE_SYSTEM_SEED, FIRST_MIRROR_SEED, FIRST_RDMA_SEED,
-    FIRST_SICK_DISK_SEED, FIRST_SMALL_DISK_SEED, FIRST_TENANT_SEED, FIRST_TIER_SEED,
+    FIRST_RESTORE_SEED, FIRST_SICK_DISK_SEED, FIRST_SMALL_DISK_SEED, FIRST_TENANT_SEED,
+    FIRST_TIER_SEED,
 };
 use spline_types::lock::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 const MIXED_SEEDS: u64 = 7;
 /// Of those that are left, one of so many has erasure coding, and another RDMA.
 const CODING_SEEDS: u64 = 2 * MIXED_SEEDS;
-/// Of the rest, one of so many has sick disks.
+/// Of the rest, one of so many has sick disks, and another restores.
 const SICK_DISK_SEEDS: u64 = 2 * CODING_SEEDS;
 /// Without huge pages and a heap that never shrinks, page faults take a third of a run's time.
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x1000000:\
@@ -60,6 +61,9 @@ impl Campaign {
             5 if self.mixes && seed % SICK_DISK_SEEDS == 12 => {
                 FIRST_SICK_DISK_SEED + seed / SICK_DISK_SEEDS
             }
+            6 if self.mixes && seed % SICK_DISK_SEEDS == 13 => {
+                FIRST_RESTORE_SEED + seed / SICK_DISK_SEEDS
+            }
             _ => seed,
         });
         let (started, seeds) = (Instant::now(), Mutex::new(seeds));
@@ -86,6 +90,9 @@ impl Campaign {
 
     /// The counts that must be above zero at the end.
     fn required(&self) -> BTreeSet<String> {
+        if self.seeds.start >= FIRST_RESTORE_SEED {
+            return coverage::required_of_restores().collect();
+        }
         if self.seeds.start >= FIRST_SICK_DISK_SEED {
             return coverage::required_of_sick_disks().collect();
         }
@@ -112,6 +119,7 @@ impl Campaign {
                 .chain(coverage::required_of_coding())
                 .chain(coverage::required_of_rdma())
                 .chain(coverage::required_of_sick_disks())
+                .chain(coverage::required_of_restores())
                 .filter(|_| self.mixes),
         );
         if self.seeds.start < FIRST_FILE_SYSTEM_SEED {

@@ -19,7 +19,7 @@ use spline_foreign::{HIDDEN, INTRUDER};
 use spline_mds::{Mds, Source};
 use spline_raft::GroupStatus;
 use spline_trust::{Generation, Host, Tenant, Trust};
-use spline_types::{Fault, Level, TenantId, TenantName, VolumeName};
+use spline_types::{ByteSize, Fault, Level, TenantId, TenantName, VolumeName};
 use spline_worker::Worker;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -58,6 +58,8 @@ const TENANT_HOSTS: [Option<(u16, &str)>; 5] =
     [None, None, Some((2, HIDDEN)), Some((2, HIDDEN)), Some((3, INTRUDER))];
 /// With the default, a run would see one fence.
 const FENCE_EVERY: Duration = Duration::from_secs(2);
+/// At this rate a restore in place takes about a second, so that faults meet it.
+const RESTORE_RATE: ByteSize = ByteSize(16 << 20);
 /// How long a gateway keeps its session without the metadata server.
 pub(crate) const LEASE: Duration = Duration::from_secs(4);
 const RESTART_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -481,7 +483,10 @@ impl Cluster {
             }
             Role::Worker | Role::Gateway | Role::Mount => {
                 let (mds, listen) = (self.mds_addresses(), Some(node.address()));
-                let config = spline_worker::Config { mds, listen, ..Default::default() };
+                let mut config = spline_worker::Config { mds, listen, ..Default::default() };
+                if self.plan.has_restores {
+                    config.task_rate = RESTORE_RATE;
+                }
                 let server = Worker::start(config, &mut registry).await?;
                 node.keep(registry);
                 node.stop.notified().await;

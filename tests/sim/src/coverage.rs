@@ -291,6 +291,26 @@ const OF_SICK_DISKS: &[&str] = &[
     "step.LoseSickDisk",
 ];
 
+/// As [`OWN`], in runs with restores.
+const OF_RESTORES: &[&str] = &[
+    "check.former_content",
+    "check.kept_backup",
+    "check.mark_in_doubt",
+    "check.marked_schedule",
+    "check.marked_volume",
+    "check.new_content",
+    "check.restore_from_backup",
+    "check.restore_from_catalogue",
+    "interruption.Cancel",
+    "interruption.KillLoad",
+    "interruption.KillMetadataServers",
+    "interruption.KillWorker",
+    "interruption.LoseMetadata",
+    "step.LoadDiff",
+    "step.RestoreInPlace",
+    "step.RestoreMetadata",
+];
+
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn add(name: &str, count: u64) {
@@ -367,6 +387,11 @@ pub(crate) fn required_of_sick_disks() -> impl Iterator<Item = String> {
     let faults = Fault::OF_SICK_DISKS.iter().map(|fault| fault.counter());
     let others = OF_SICK_DISKS.iter().chain(SICK_DISK_PATHS.iter().map(|(name, _)| name));
     faults.chain(Ending::ALL.map(Ending::counter)).chain(others.map(ToString::to_string))
+}
+
+/// What seeds with restores must reach.
+pub(crate) fn required_of_restores() -> impl Iterator<Item = String> {
+    OF_RESTORES.iter().map(ToString::to_string)
 }
 
 /// All counts, as `name=count`.

@@ -62,8 +62,8 @@ struct Flags {
     /// The first of the seeds to run. Those from 4294967296 on have a file system, those from
     /// 8589934592 on a tier too, those from 12884901888 on have tenants instead, those from
     /// 17179869184 on two sites, those from 21474836480 on small disks, those from 25769803776 on
-    /// erasure coding, those from 30064771072 on RDMA, and those from 34359738368 on sick disks
-    /// [default: a random one, and all kinds]
+    /// erasure coding, those from 30064771072 on RDMA, those from 34359738368 on sick disks, and
+    /// those from 38654705664 on restores [default: a random one, and all kinds]
     #[arg(long, value_name = "SEED")]
     first: Option<u64>,
     /// Run so many seeds, however long that takes

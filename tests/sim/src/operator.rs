@@ -8,6 +8,7 @@ mod coding;
 mod disasters;
 mod pools;
 mod rdma;
+mod restores;
 mod servers;
 mod shared_files;
 mod sick_disks;
@@ -103,6 +104,10 @@ pub(crate) enum Step {
     StallStore,
     /// The store loses objects while the volume has all their data.
     LoseObjects,
+    /// Of a backup. It is interrupted, and then finished or rolled back.
+    RestoreInPlace,
+    /// Likewise.
+    LoadDiff,
 }
 
 impl Step {
@@ -158,6 +163,7 @@ impl Step {
             LoseTwoDisks | LoseShards | SwitchCoding => Level::CODING,
             LoseSickDisk => Level::SEEDED_CHECKSUMS,
             SwitchRdma => Level::CARRIERS,
+            RestoreInPlace | LoadDiff => Level::OVERWRITES,
             Evict | Suspend | Warm | EndTier | KillAtUpload | StallStore | LoseObjects => {
                 Level::FILE_SYSTEMS
             }
@@ -210,6 +216,9 @@ pub(crate) async fn run(cluster: Rc<Cluster>, progress: Rc<Progress>, begin_faul
     let mut trash = Trash::new(&calls);
     servers.wait_until_healthy().await;
     turn_features_on(&calls).await;
+    if calls.cluster.plan.has_restores {
+        return Box::pin(restores::run(&calls, &servers, begin_faults)).await;
+    }
     if calls.cluster.plan.has_tier_history {
         return LocalSet::new().run_until(use_tier(&calls, &servers, begin_faults)).await;
     }

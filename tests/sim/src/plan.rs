@@ -5,6 +5,7 @@
 
 mod coding;
 mod rdma;
+mod restores;
 mod sick_disks;
 mod small_disks;
 
@@ -35,6 +36,8 @@ pub(crate) const FIRST_CODING_SEED: u64 = 6 << 32;
 pub(crate) const FIRST_RDMA_SEED: u64 = 7 << 32;
 /// From this one on, seeds have sick disks.
 pub(crate) const FIRST_SICK_DISK_SEED: u64 = 8 << 32;
+/// From this one on, seeds have overwrites in bulk, and restores of metadata of any age.
+pub(crate) const FIRST_RESTORE_SEED: u64 = 9 << 32;
 /// The multiples of this begin no higher than the level of the last release.
 const RELEASED_LEVEL_SEEDS: u64 = 13;
 const RELEASED_LEVEL: Level = Level::SPACE;
@@ -225,6 +228,8 @@ pub(crate) struct Plan {
     /// Data is coded a second after its last change.
     pub(crate) codes: bool,
     pub(crate) has_rdma: bool,
+    /// The run is about restores, of a volume in place and of the metadata.
+    pub(crate) has_restores: bool,
     /// Space is short, and a scenario runs beside the faults.
     pub(crate) small_disks: Option<SmallDisks>,
     pub(crate) sick_disks: Option<SickDisks>,
@@ -300,6 +305,7 @@ impl Plan {
             has_sites: false,
             codes: false,
             has_rdma: false,
+            has_restores: false,
             small_disks: None,
             sick_disks: None,
             faults,
@@ -308,6 +314,7 @@ impl Plan {
         };
         let mut plan = match draw(0..100) {
             // By its number, so that all other seeds keep their plans.
+            _ if seed >= FIRST_RESTORE_SEED => plan.with_restores(),
             _ if seed >= FIRST_SICK_DISK_SEED => plan.with_sick_disks(seed),
             _ if seed >= FIRST_RDMA_SEED => plan.with_rdma(seed),
             _ if seed >= FIRST_CODING_SEED => plan.with_coding(seed),
@@ -325,7 +332,7 @@ impl Plan {
             25..90 => plan.focused(Focus::draw()),
             _ => plan.long(),
         };
-        if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) {
+        if seed.is_multiple_of(RELEASED_LEVEL_SEEDS) && !plan.has_restores {
             plan.level = plan.level.min(RELEASED_LEVEL.get());
         }
         if plan.level < Level::SEEDED_CHECKSUMS.get() {

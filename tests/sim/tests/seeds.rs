@@ -391,6 +391,37 @@ mod sick_disks {
     }
 }
 
+mod restores {
+    use super::*;
+
+    const FIRST: u64 = 9 << 32;
+    const SPARE_SEEDS: usize = 40;
+
+    fn reach_in_any(counters: &[&str]) {
+        reach_with((FIRST..).take(SPARE_SEEDS), counters);
+    }
+
+    /// `cancelled-restore-unmarked`
+    #[test]
+    fn an_interrupted_overwrite_is_not_used_until_it_ends_or_is_rolled_back() {
+        reach_in_any(&[
+            "interruption.KillWorker",
+            "interruption.KillLoad",
+            "check.kept_backup",
+            "check.marked_schedule",
+            "check.mark_in_doubt",
+            "check.former_content",
+            "check.new_content",
+        ]);
+    }
+
+    /// `older-source-wins`
+    #[test]
+    fn metadata_of_any_age_undoes_nothing_that_the_catalogue_knew() {
+        reach_in_any(&["check.restore_from_backup", "check.restore_from_catalogue"]);
+    }
+}
+
 mod soak {
     use super::*;
 

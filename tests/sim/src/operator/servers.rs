@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-const METADATA_BACKUP: &str = "/simulated/metadata";
+pub(super) const METADATA_BACKUP: &str = "/simulated/metadata";
 /// Bytes per second of a scrub.
 const SCRUB_RATE: u64 = 1 << 30;
 /// Long enough for the order to hand leaderships over to reach a chunkserver.
@@ -218,21 +218,26 @@ impl Servers {
     /// The same, but the backup lacks what `meanwhile` does.
     pub(super) async fn restore_metadata_after(&self, meanwhile: impl Future<Output = ()>) {
         let _alone = self.disaster.lock().await;
-        let Calls { cluster, mds, .. } = &*self.calls;
+        let mds = &self.calls.mds;
         let (backup, _) =
             self.calls.persist("back the metadata up", async || mds.backup().await).await;
         meanwhile.await;
         // Meanwhile guests open sessions and allocate segments, and replicas move.
         tokio::time::sleep(up_to(Duration::from_secs(3))).await;
+        self.lose_metadata(&backup, Source::GoBack(Path::new(METADATA_BACKUP))).await;
+    }
 
+    /// Loses all metadata servers, and restores one that has `backup` in [`METADATA_BACKUP`].
+    pub(super) async fn lose_metadata(&self, backup: &[u8], source: Source<'static>) {
+        let Calls { cluster, mds, .. } = &*self.calls;
         trace::event("FAULT all metadata servers lose their disks");
         for node in cluster.with_role(Role::Mds) {
             node.kill();
             kernel::with(|kernel| kernel.disk(node.host).wipe(DATA_DIR));
         }
         let founder = cluster.founder();
-        kernel::with(|kernel| kernel.disk(founder.host).install(METADATA_BACKUP, &backup));
-        founder.restores_from.set(Some(Source::GoBack(Path::new(METADATA_BACKUP))));
+        kernel::with(|kernel| kernel.disk(founder.host).install(METADATA_BACKUP, backup));
+        founder.restores_from.set(Some(source));
 
         let has_recovered = async || {
             let warnings = mds.status().await?.warnings;

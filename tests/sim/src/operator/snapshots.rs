@@ -212,18 +212,8 @@ impl Snapshots {
         let (Snapshot { name, volume, .. }, values) = self.read_any(volumes).await;
         volumes.close(&volume).await;
 
-        let (calls, start) = (&self.calls, now());
-        calls
-            .persist(&format!("roll back to {name}"), async || {
-                calls.mds.roll_back(&name, true).await
-            })
-            .await;
-        let has_ended = async || {
-            let found = calls.mds.get(&volume.name).await.map_err(|error| error.to_string())?;
-            found.rollback.map_or(Ok(()), |left| Err(format!("{left:?}")))
-        };
-        calls.persist("finish the rollback", has_ended).await;
-
+        let start = now();
+        roll_back_to(&self.calls, &name, &volume.name).await;
         volume.record(Operation {
             kind: Kind::Write,
             first: 0,
@@ -248,4 +238,15 @@ impl Snapshots {
         volumes.add(name, Some(content));
         true
     }
+}
+
+/// Rolls a volume back that has no guest, and waits for the end.
+pub(super) async fn roll_back_to(calls: &Calls, snapshot: &VolumeName, volume: &VolumeName) {
+    let roll_back = async || calls.mds.roll_back(snapshot, true).await;
+    calls.persist(&format!("roll back to {snapshot}"), roll_back).await;
+    let has_ended = async || {
+        let found = calls.mds.get(volume).await.map_err(|error| error.to_string())?;
+        found.rollback.map_or(Ok(()), |left| Err(format!("{left:?}")))
+    };
+    calls.persist("finish the rollback", has_ended).await;
 }
