@@ -82,9 +82,21 @@ pub fn wait_for_warning(cluster: &Cluster, kind: &str) -> anyhow::Result<Value> 
 /// # Errors
 /// Why the restore or the recovery has failed.
 pub fn restore_metadata(cluster: &mut Cluster, backup: &Path) -> anyhow::Result<()> {
+    restore_with(cluster, &["--go-back"], backup)
+}
+
+/// As [`restore_metadata`], but a newer catalogue wins over the backup.
+///
+/// # Errors
+/// Why the restore or the recovery has failed.
+pub fn restore_newest_metadata(cluster: &mut Cluster, backup: &Path) -> anyhow::Result<()> {
+    restore_with(cluster, &[], backup)
+}
+
+fn restore_with(cluster: &mut Cluster, flags: &[&str], backup: &Path) -> anyhow::Result<()> {
     cluster.mds.kill9()?;
     std::fs::remove_dir_all(cluster.metadata_dir(0))?;
-    tool::run(cluster.mds.command().args(["restore", "--go-back"]).arg(backup))?;
+    tool::run(cluster.mds.command().arg("restore").args(flags).arg(backup))?;
     cluster.mds.start()?;
     // Until then, the metadata server calls no volume missing.
     wait_calmly("the recovery", RECOVERY_LIMIT, || {

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 const BLOCK_BYTES: usize = 4096;
 /// Between two blocks, so that a move has several parts to copy, and coding has whole rows.
-const STRIDE: u64 = 64 << 10;
+pub(crate) const STRIDE: u64 = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Without coding, guests use only the first blocks, so that they often meet the same one.
 const BUSY_BLOCKS: usize = 32;
@@ -30,6 +30,8 @@ const HOT_BLOCKS: usize = 8;
 const SCATTER_CHANCE: f64 = 0.1;
 /// The share of an empty disk that is written at once. The rest are holes in its stripe.
 const FILLED_SHARE: f64 = 0.9;
+/// The share of the blocks that change before an overwrite, or by a diff.
+const CHANGED_SHARE: f64 = 0.5;
 /// The status of NVMe for a write without space.
 const CAPACITY_EXCEEDED: u16 = 0x81;
 
@@ -178,7 +180,7 @@ impl Device {
     }
 }
 
-fn bytes(stamp: u64) -> Vec<u8> {
+pub(crate) fn bytes(stamp: u64) -> Vec<u8> {
     stamp.to_le_bytes().repeat(BLOCK_BYTES / size_of::<u64>())
 }
 
@@ -186,6 +188,40 @@ fn bytes(stamp: u64) -> Vec<u8> {
 pub(crate) fn verify(address: &Address, content: &Content) -> anyhow::Result<()> {
     let mut device = Device::open(address)?;
     device.check_all(content)?;
+    device.close()
+}
+
+/// Which of these contents an export has. A mixture is an error.
+pub(crate) fn identify(address: &Address, allowed: &[Content]) -> anyhow::Result<Content> {
+    let (mut device, mut errors) = (Device::open(address)?, Vec::new());
+    for content in allowed {
+        match device.check_all(content) {
+            Ok(()) => return device.close().map(|()| *content),
+            Err(error) => errors.push(format!("{error:#}")),
+        }
+    }
+    Err(anyhow!("it has none of the contents that it may have: {errors:?}"))
+}
+
+fn blocks_to_change() -> impl Iterator<Item = usize> {
+    (0..BLOCKS).filter(|_| rand::random_bool(CHANGED_SHARE))
+}
+
+/// This content with new stamps all over the disk.
+pub(crate) fn changed(content: &Content) -> Content {
+    let mut changed = *content;
+    blocks_to_change().for_each(|block| changed.stamps[block] = NEXT_STAMP.fetch_add(1, SeqCst));
+    changed
+}
+
+/// Writes new stamps all over an export.
+pub(crate) fn rewrite(
+    address: &Address,
+    content: &mut Content,
+    free_space: &FreeSpace,
+) -> anyhow::Result<()> {
+    let mut device = Device::open(address)?;
+    blocks_to_change().try_for_each(|block| device.write(block, content, free_space))?;
     device.close()
 }
 

@@ -1,4 +1,5 @@
-//! What the listings show, for the rule that a refused command leaves nothing behind.
+//! What the listings show, for the rules that a refused command leaves nothing behind, and that a
+//! restore of the metadata undoes nothing.
 //!
 //! Only what commands change is compared. Sessions, usage, layers and the progress of moves also
 //! change in the background.
@@ -17,8 +18,8 @@ const REMAINS: [&str; 5] = [
     "delete neither volume",
     "the mirror is added",
 ];
-/// Parts of the names that the metadata server gives to copies, and to volumes that it has found.
-const MADE_UP: [&str; 3] = [".new-", ".old-", "found-"];
+/// Parts of the names of copies, of volumes that a restore has found, and of unfinished loads.
+const MADE_UP: [&str; 4] = [".new-", ".old-", "found-", "loading-"];
 
 const VOLUME_FIELDS: [&str; 6] =
     ["size_bytes", "limits", "protected", "labels", "kind", "stays_replicated"];
@@ -43,10 +44,19 @@ impl Listings {
             subject @ ("nbd" | "vhost" | "nvme" | "mirror" | "tenant" | "key") => Some(subject),
             _ => None,
         };
+        Self::with(site, host, own.as_slice())
+    }
+
+    /// All that the metadata server keeps.
+    pub(crate) fn all(site: &Site) -> anyhow::Result<Option<Self>> {
+        Self::with(site, 0, &["nvme", "mirror", "tenant", "key", "token"])
+    }
+
+    fn with(site: &Site, host: usize, more: &[&str]) -> anyhow::Result<Option<Self>> {
         let (volumes, lasting, passing) = Default::default();
         let mut listings = Self { volumes, lasting, passing };
 
-        for subject in ["volume", "snapshot", "trash"].into_iter().chain(own) {
+        for &subject in ["volume", "snapshot", "trash"].iter().chain(more) {
             let Ok(listed) = site.spline(host, &[subject, "ls"])? else { return Ok(None) };
             listings.add(subject, list(listed.get("tenants").unwrap_or(&listed)));
         }
@@ -83,6 +93,18 @@ impl Listings {
         ensure!(
             lost.is_empty() && left.is_empty(),
             "a refused command has changed the listings: lost={lost:?} left={left:?}"
+        );
+        Ok(())
+    }
+
+    /// Checks the listings `after` a restore of the metadata. The trash must have stayed too.
+    pub(crate) fn ensure_restored(&self, after: &Self) -> anyhow::Result<()> {
+        let [old, new] = [self, after].map(|it| &it.entries(&[]) | &it.passing);
+        ensure!(
+            old == new,
+            "the restore has changed the listings: lost={:?} back={:?}",
+            old.difference(&new).collect::<Vec<_>>(),
+            new.difference(&old).collect::<Vec<_>>()
         );
         Ok(())
     }

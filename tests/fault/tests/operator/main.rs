@@ -8,6 +8,9 @@
 //! A refused command must leave the listings as they were, and no command of a tenant may shed what
 //! an admin has imposed.
 //!
+//! Commands that copy or overwrite in bulk are interrupted at random moments, and the metadata is
+//! restored from backups of any age.
+//!
 //! On small disks, commands may be refused for space and guests may get ENOSPC. The rest holds as
 //! before, and deleting always makes the cluster healthy and writable again.
 //!
@@ -15,6 +18,7 @@
 //! the choices of a run, but not its timing. `SPLINE_SOAK_SECONDS` makes it longer.
 
 mod guest;
+mod images;
 mod listings;
 mod model;
 mod site;

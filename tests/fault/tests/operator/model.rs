@@ -168,7 +168,7 @@ impl Model {
             }
             ["backup", "restore", id, name, ..] if !self.volumes.contains_key(name) => {
                 let content = *self.backups.get(id).context("no backup")?;
-                self.add(name, Volume::new(name, Disk::with(content)))?;
+                self.add_copy(name, content)?;
             }
             ["backup", "create", name] => {
                 let id = done.answer["backup"]["id"].as_str().or(done.answer["id"].as_str());
@@ -178,6 +178,11 @@ impl Model {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Adds a volume that a restore or a load has made.
+    pub(crate) fn add_copy(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
+        self.add(name, Volume::new(name, Disk::with(content)))
     }
 
     fn add(&mut self, name: &str, volume: Volume) -> anyhow::Result<()> {

@@ -11,15 +11,16 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 /// Settings of the tenant that refuse nothing.
 pub(crate) const ROOMY: &str = "--size 1T --volumes 1000 --pool any";
 /// Longest time for a command.
-const LIMIT: &str = "120s";
+pub(crate) const LIMIT: Duration = Duration::from_mins(2);
 /// How long a guest's queue stays with the gateway, and then with nebd.
 const LOAN_MS: &str = "200";
 /// The exit statuses of a command that was used wrongly, has panicked or was ended.
-const FAULTS: [i32; 3] = [2, 101, 124];
+pub(crate) const FAULTS: [i32; 3] = [2, 101, 124];
 
 pub(crate) struct Site {
     pub(crate) hosts: Vec<Host>,
@@ -117,14 +118,25 @@ impl Site {
         host: usize,
         words: &[&str],
     ) -> anyhow::Result<Said> {
-        let host = &self.hosts[host];
         let mut command = Command::new("timeout");
         command.envs(token.map(|token| ("SPLINE_TOKEN", token)));
-        command
-            .args(["--foreground", LIMIT])
-            .arg(binaries::find("spline")?)
-            .args(words)
-            .arg("--json");
+        command.arg("--foreground").arg(LIMIT.as_secs().to_string()).arg(binaries::find("spline")?);
+
+        let output = self.on_host(command, host, words).output()?;
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let status = output.status.code().context("it was killed")?;
+        ensure!(!FAULTS.contains(&status), "status={status} {said}");
+        Ok(if status == 0 { Ok(serde_json::from_slice(&output.stdout)?) } else { Err(said) })
+    }
+
+    /// `spline` on a host without a time limit, so that signals go to the command itself.
+    pub(crate) fn unlimited_command(&self, host: usize, words: &[&str]) -> anyhow::Result<Command> {
+        Ok(self.on_host(Command::new(binaries::find("spline")?), host, words))
+    }
+
+    fn on_host(&self, mut command: Command, host: usize, words: &[&str]) -> Command {
+        let host = &self.hosts[host];
+        command.args(words).arg("--json");
         command.env("SPLINE_MDS", self.cluster.mds_address().to_string());
         command.env("SPLINE_KEY_DIR", self.cluster.key_dir());
         // For the nebds that it starts. Guests are too slow to have their queues lent otherwise.
@@ -132,12 +144,8 @@ impl Site {
         command
             .env("SPLINE_GATEWAY", &host.socket)
             .env("SPLINE_GATEWAY_ADMIN", host.admin.to_string());
-
-        let output = command.env("SPLINE_RUNTIME_DIR", host.dir.join("run")).output()?;
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        let status = output.status.code().context("it was killed")?;
-        ensure!(!FAULTS.contains(&status), "status={status} {said}");
-        Ok(if status == 0 { Ok(serde_json::from_slice(&output.stdout)?) } else { Err(said) })
+        command.env("SPLINE_RUNTIME_DIR", host.dir.join("run"));
+        command
     }
 
     /// The answer of a command that only looks.

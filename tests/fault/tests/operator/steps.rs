@@ -1,7 +1,11 @@
 //! What the operator does.
 
 mod coding;
+mod copies;
+mod interruptions;
 mod loans;
+mod metadata;
+mod overwrites;
 mod processes;
 mod space;
 mod tenant;
@@ -12,17 +16,19 @@ use crate::model::{Content, Disk, Done, Model, owner_of};
 use crate::site::{Disks, ROOMY, Said, Site};
 use crate::standby::{FORBIDDEN, MIRROR, Standby};
 use anyhow::{Context, bail, ensure};
+use interruptions::Spans;
 use loans::Loans;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
 use space::Space;
 use spline_fault::nvme_load::HOST;
-use spline_fault::operator::{list, restore_metadata};
+use spline_fault::operator::list;
 use spline_fault::workload::RECOVERY_LIMIT;
 use spline_harness::nvme::Path;
 use spline_harness::wait_until;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
 
 /// So few that they are reused all the time. Some belong to the tenant `t`, or are public.
@@ -30,11 +36,13 @@ const NAMES: [&str; 6] = ["a", "b", "c", "t/a", "t/b", "public/a"];
 /// Fewer than a volume may have, and than a cluster may have keys.
 const KEPT_MAX: usize = 8;
 const STORY_LINES: usize = 60;
+/// What follows a command in a message.
+const COMMAND_ENDS: [char; 4] = [':', ';', ',', '"'];
 
 type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 28] = [
+const STEPS: [(u32, Step); 32] = [
     (8, Operator::create),
     (12, Operator::start_guest),
     (8, Operator::mount),
@@ -62,7 +70,11 @@ const STEPS: [(u32, Step); 28] = [
     (1, Operator::change_sites),
     (1, Operator::remove_mirror),
     (6, Operator::disturb_process),
-    (2, Operator::restore_old_metadata),
+    (8, Operator::interrupt_overwrite),
+    (6, Operator::interrupt_copy),
+    (2, Operator::back_up_metadata),
+    (2, Operator::restore_metadata_of_any_age),
+    (1, Operator::go_back),
 ];
 
 pub(crate) struct Operator {
@@ -76,13 +88,15 @@ pub(crate) struct Operator {
     /// Those that chunkservers had counted when they were killed.
     earlier_coded_reads: u64,
     loans: Loans,
+    spans: Spans,
+    metadata_backups: Vec<PathBuf>,
     random: StdRng,
     /// Makes the names of snapshots and keys.
     count: u64,
     /// The tenant's, while the commands are its own.
     token: Option<String>,
     story: Vec<String>,
-    /// How often each kind of command has succeeded.
+    /// How often each kind of command has succeeded, and what the interruptions have met.
     successes: BTreeMap<String, u64>,
 }
 
@@ -92,7 +106,7 @@ impl Operator {
         let (site, random) = (Site::start(disks)?, StdRng::seed_from_u64(seed));
         let (standby, mirrored) = (Standby::start(&site)?, None);
         let (space, count) = (Space::new(disks), 0);
-        Ok(Self {
+        let mut operator = Self {
             guests,
             standby,
             mirrored,
@@ -101,12 +115,15 @@ impl Operator {
             space,
             earlier_coded_reads: 0,
             loans: Loans::default(),
+            spans: Spans::default(),
+            metadata_backups: Vec::new(),
             random,
             count,
             token,
             story,
             successes,
-        })
+        };
+        operator.back_up_metadata().map(|()| operator)
     }
 
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
@@ -144,6 +161,7 @@ impl Operator {
     pub(crate) fn check_all(&mut self) -> anyhow::Result<()> {
         self.loans.ensure_some()?;
         self.ensure_coded_reads()?;
+        self.ensure_marks_were_met()?;
 
         self.check_way_out()?;
         while !self.guests.is_empty() {
@@ -163,21 +181,28 @@ impl Operator {
         for (snapshot, content) in self.model.snapshots.clone() {
             self.verify(&self.full_name(&snapshot)?, content)?;
         }
-        Ok(())
+        self.ensure_no_load_is_left()
     }
 
     fn verify(&mut self, name: &str, content: Content) -> anyhow::Result<()> {
         if content.is_file_system {
             return self.verify_file_system(name, content);
         }
+        self.with_export(name, |address| verify(address, &content))
+    }
 
+    fn with_export(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&Address) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let socket = self.site.socket(0, "nbd", "verified");
         // The lease of a gateway that was killed may have to run out.
         let line = format!("nbd export {name} --socket {}", socket.display());
         wait_until(&line, RECOVERY_LIMIT, || {
             self.insist(0, &line)?.map(Some).map_err(anyhow::Error::msg)
         })?;
-        verify(&Address::Nbd(socket), &content).with_context(|| name.to_owned())?;
+        work(&Address::Nbd(socket)).with_context(|| name.to_owned())?;
         self.must(0, &format!("nbd rm {name}"))
     }
 
@@ -240,6 +265,14 @@ impl Operator {
             }
         }
         self.token.iter().try_for_each(|token| self.ensure_imposed(token))?;
+        Ok(said)
+    }
+
+    /// Runs a command while a task may change the listings. The caller tells the model.
+    fn run_unmodelled(&mut self, line: &str) -> anyhow::Result<Said> {
+        self.story.push(format!("host 0: spline {line}"));
+        let said = self.site.spline(0, &Vec::from_iter(line.split(' ')))?;
+        self.story.extend(said.as_ref().err().map(|why| format!("    {why}")));
         Ok(said)
     }
 
@@ -562,11 +595,17 @@ impl Operator {
             return Ok(true);
         };
         ensure!(!why.contains("still takes space"), "the move has not given way: {why}");
-        if why.contains(&format!("delete the empty {to}")) {
+        self.remove_empty_destination(to, &why).map(|_| false)
+    }
+
+    /// Does so if the refusal of a move asks for it, and returns whether it has.
+    fn remove_empty_destination(&mut self, to: &str, why: &str) -> anyhow::Result<bool> {
+        let is_asked = why.contains(&format!("delete the empty {to}"));
+        if is_asked {
             self.must(0, &format!("volume set {to} protected=false"))?;
             self.must(0, &format!("volume rm {to} --yes --snapshots keep --purge"))?;
         }
-        Ok(false)
+        Ok(is_asked)
     }
 
     /// Frees the name by which a guest runs, and uses it for something else.
@@ -728,72 +767,16 @@ impl Operator {
         self.standby.run(&format!("mirror rm {MIRROR}"))?;
         self.standby.rename(&name)
     }
-
-    /// Restores a backup of the metadata from during a move that has ended since.
-    fn restore_old_metadata(&mut self) -> anyhow::Result<()> {
-        let plain = self.guests.iter().filter(|it| it.address.is_socket());
-        let Some(guest) = plain.choose(&mut self.random) else { return Ok(()) };
-        let (disk, host) = (guest.disk.clone(), guest.host);
-        let valid = self.model.volumes.iter().find(|(_, it)| it.disk.is(&disk) && !it.has_moved);
-        let name = valid.map(|(name, _)| name.clone()).context("a guest has lost its volume")?;
-
-        // The model has no history, so nothing else may change between backup and restore.
-        self.make_room()?;
-        self.settle()?;
-        let pool = if self.site.look(&format!("volume info {name}"))?["pool"] == "cold" {
-            "default"
-        } else {
-            "cold"
-        };
-        let to = Some(self.new_name()).filter(|it| !self.model.volumes.contains_key(*it));
-        let to = to.filter(|_| self.random.random_bool(0.6));
-        let line = format!(
-            "volume move {name} {}--pool {pool}",
-            to.map(|it| format!("{it} ")).unwrap_or_default()
-        );
-        if self.run(host, &format!("{line} --rate 1K --no-wait"))?.is_err() {
-            return Ok(());
-        }
-
-        let backup = self.site.cluster.dir().join(format!("metadata-{}", self.count));
-        self.must(0, &format!("mds backup {}", backup.display()))?;
-        self.must(host, &format!("{line} --rate none"))?;
-        self.guests.iter_mut().try_for_each(Guest::ensure_writes)?;
-        let at = self.guests.iter().position(|it| it.disk.is(&disk));
-        let stopped =
-            at.filter(|_| self.random.random_bool(0.7)).map(|at| self.guests.swap_remove(at));
-        let is_stopped = stopped.map(|guest| self.end(guest)).transpose()?.is_some();
-
-        self.story.push("the metadata is restored".to_owned());
-        restore_metadata(&mut self.site.cluster, &backup)?;
-        if self.mirrored.is_some() {
-            self.must(0, &format!("mirror resume {MIRROR}"))?;
-        }
-        if is_stopped {
-            let content = *disk.lock();
-            self.verify(to.unwrap_or(&name), content)?;
-        }
-        Ok(())
-    }
-
-    /// Ends the moves that keep a name, and empties the trash.
-    fn settle(&mut self) -> anyhow::Result<()> {
-        for volume in
-            list(&self.site.look("volume ls")?).iter().filter(|it| it["moving"].is_object())
-        {
-            let _ = self.run(
-                0,
-                &format!("volume move --cancel {}", volume["name"].as_str().context("no name")?),
-            )?;
-        }
-        self.model.trash.clear();
-        self.must(0, "trash purge --all --yes")
-    }
 }
 
 /// The first command that a refusal tells the operator to run. Mounts are left to their own steps.
 fn advice(refusal: &str) -> Option<String> {
     let (_, rest) = refusal.split_once("run spline ")?;
-    let command = rest.split([':', ';', ',', '"']).next()?;
+    let command = rest.split(COMMAND_ENDS).next()?;
     Some(command.trim_end_matches(" first").to_owned()).filter(|it| !it.starts_with("fs "))
+}
+
+/// All commands that a message names.
+fn commands_in(message: &str) -> impl Iterator<Item = &str> {
+    message.split(" spline ").skip(1).filter_map(|rest| rest.split(COMMAND_ENDS).next())
 }
