@@ -14,7 +14,7 @@ use crate::frame::{Frame, Kind};
 use crate::greeting::Greeting;
 use crate::outbox::STALL_LIMIT;
 use bytes::{Bytes, BytesMut};
-use spline_trust::{Role, TLS_HANDSHAKE, Trust};
+use spline_trust::{Role, TLS_HANDSHAKE};
 use spline_types::Level;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
