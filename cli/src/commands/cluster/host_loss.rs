@@ -137,8 +137,7 @@ pub(crate) async fn remove(
 }
 
 async fn evict_mounts(client: &MdsClient, host: &str, steps: &mut Steps) -> anyhow::Result<()> {
-    // An older metadata server refuses the call.
-    let all = client.file_systems().await.unwrap_or_default().file_systems;
+    let all = client.file_systems().await?.file_systems;
     for served in all.iter().filter(|it| it.mounts > 0 && it.state == FileSystemState::Serving) {
         let name = served.name.parse().map_err(anyhow::Error::msg)?;
         if client.inspect_file_system(&name).await?.mounts.iter().any(|it| it.host == host) {

@@ -173,8 +173,11 @@ impl Files {
         }
 
         let create = || {
-            if self.resolve(path, OFlags::PATH).and_then(fstat).is_ok_and(|it| it.st_size > 0) {
-                return Ok(());
+            match self.resolve(path, OFlags::PATH).and_then(fstat) {
+                Ok(found) if found.st_size > 0 => return Ok(()),
+                Ok(_) | Err(Errno::NOENT) => {}
+                // The file may have data, which the new size would cut off.
+                Err(error) => return Err(error),
             }
             let file = self.resolve(path, OFlags::RDWR | OFlags::CREATE)?;
             ftruncate(&file, bytes)?;
