@@ -10,7 +10,7 @@ use crate::command::overwrites::OverwriteCommand;
 use crate::command::{Answer, Outcome};
 use crate::record::overwrites::{MarkedRestore, Overwrite};
 use crate::record::snapshots::{Snapshot, SnapshotId};
-use crate::record::tasks::{Address, Attempt, Pin, Restore, RowId, Stage, Work};
+use crate::record::tasks::{Address, Attempt, InPlaceRestore, Pin, RowId, Stage, Work};
 use crate::record::{Gateway, Volume};
 use crate::refusal::Refusal;
 use spline_types::limits::VOLUME_SNAPSHOTS_MAX;
@@ -195,7 +195,7 @@ impl MetaState {
         let earlier = volume.overwrite.clone();
 
         let era = self.cut_closed(id, now_ms);
-        let work = Work::Restore(Restore { volume: id, era, backup: backup.clone(), size });
+        let work = Work::Restore(InPlaceRestore { volume: id, era, backup: backup.clone(), size });
         let task = self.add_task(work, now_ms);
 
         let restore = Some(MarkedRestore { backup, pin, task, needed_bytes: None });
@@ -216,7 +216,7 @@ impl MetaState {
     ///
     /// # Errors
     /// `Fenced` unless the attempt may still end its task.
-    pub fn restored_by(&self, attempt: Attempt) -> Result<(&Volume, &Restore), Refusal> {
+    pub fn restored_by(&self, attempt: Attempt) -> Result<(&Volume, &InPlaceRestore), Refusal> {
         if let Some(Work::Restore(restore)) = self.task_table.attempted(attempt).map(|it| &it.work)
             && self.why_restore_is_moot(attempt.task, restore.volume).is_none()
         {

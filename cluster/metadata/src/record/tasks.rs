@@ -87,7 +87,7 @@ pub struct Backup {
 
 /// A restore in place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restore {
+pub struct InPlaceRestore {
     /// The volume that it overwrites.
     pub volume: VolumeId,
     /// The snapshot that was cut when it was ordered.
@@ -141,7 +141,7 @@ pub enum Work {
         volume: VolumeId,
     },
     /// Gives a volume the content of a backup. Not before level 8.
-    Restore(Restore),
+    Restore(InPlaceRestore),
 }
 
 impl Work {

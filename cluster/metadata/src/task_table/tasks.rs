@@ -5,7 +5,7 @@ use super::{ROWS_MAX, Row, TaskTable, require_room};
 use crate::MetaState;
 use crate::command::tasks::{Ending, LastBackupChange};
 use crate::record::tasks::{
-    Attempt, Backup, Cleanup, Findings, Progress, Restore, RowId, Stage, Task, Work,
+    Attempt, Backup, Cleanup, Findings, InPlaceRestore, Progress, RowId, Stage, Task, Work,
 };
 use crate::record::{LastBackup, Volume};
 use crate::refusal::Refusal;
@@ -216,7 +216,7 @@ impl MetaState {
         let target = match &work {
             Work::Flatten(id)
             | Work::CopyTier { volume: id, .. }
-            | Work::Restore(Restore { volume: id, .. }) => {
+            | Work::Restore(InPlaceRestore { volume: id, .. }) => {
                 self.owner(*id).map_or_else(|| format!("volume {id}"), |row| row.name.to_string())
             }
             Work::Backup(backup) => self.title(backup.snapshot()),

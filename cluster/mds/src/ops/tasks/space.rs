@@ -214,7 +214,7 @@ impl Tasks {
 }
 
 /// The volume of a flatten, or of a restore in place that has begun to write.
-fn clone_of<'a>(state: &'a MetaState, task: &Task) -> Option<&'a Volume> {
+fn filled_by<'a>(state: &'a MetaState, task: &Task) -> Option<&'a Volume> {
     match &task.work {
         Work::Flatten(id) => state.volume(*id),
         Work::Restore(restore) => state
