@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 const EXTRA_TIME: Duration = Duration::from_mins(6);
 
-fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
+fn run(steps: &[(u32, steps::Step)], disks: Disks, time: Duration) -> anyhow::Result<()> {
     let seed = seed()?;
     println!("SPLINE_SEED={seed}");
     let mut operator = steps::Operator::start(seed, disks)?;
@@ -44,7 +44,7 @@ fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
             if operator.has_proven_enough() { time } else { time + EXTRA_TIME }
         };
         while begun.elapsed() < limit(&operator) {
-            operator.step()?;
+            operator.step(steps)?;
         }
         operator.check_all()
     };
@@ -55,7 +55,7 @@ fn run(disks: Disks, time: Duration) -> anyhow::Result<()> {
 
 #[test]
 fn no_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
-    run(Disks::Large, soak_time(Duration::from_secs(30))?)
+    run(steps::ALL, Disks::Large, soak_time(Duration::from_secs(30))?)
 }
 
 mod soak {
@@ -63,21 +63,26 @@ mod soak {
 
     #[test]
     fn no_long_sequence_of_commands_loses_or_mixes_data() -> anyhow::Result<()> {
-        run(Disks::Large, soak_time(Duration::from_mins(5))?)
+        run(steps::ALL, Disks::Large, soak_time(Duration::from_mins(5))?)
+    }
+
+    #[test]
+    fn no_interrupted_command_serves_a_mixture() -> anyhow::Result<()> {
+        run(steps::INTERRUPTED, Disks::Large, soak_time(Duration::from_mins(2))?)
     }
 
     #[test]
     fn no_sequence_of_commands_loses_coded_data() -> anyhow::Result<()> {
-        run(Disks::Coded, soak_time(Duration::from_mins(2))?)
+        run(steps::ALL, Disks::Coded, soak_time(Duration::from_mins(2))?)
     }
 
     #[test]
     fn no_sequence_of_commands_on_full_disks_hangs_or_loses_data() -> anyhow::Result<()> {
-        run(Disks::Small, soak_time(Duration::from_mins(2))?)
+        run(steps::ALL, Disks::Small, soak_time(Duration::from_mins(2))?)
     }
 
     #[test]
     fn no_sequence_of_commands_on_full_coded_disks_hangs_or_loses_data() -> anyhow::Result<()> {
-        run(Disks::CodedAndSmall, soak_time(Duration::from_mins(3))?)
+        run(steps::ALL, Disks::CodedAndSmall, soak_time(Duration::from_mins(3))?)
     }
 }

@@ -39,10 +39,10 @@ const STORY_LINES: usize = 60;
 /// What follows a command in a message.
 const COMMAND_ENDS: [char; 4] = [':', ';', ',', '"'];
 
-type Step = fn(&mut Operator) -> anyhow::Result<()>;
+pub(crate) type Step = fn(&mut Operator) -> anyhow::Result<()>;
 
 /// Each step with its weight.
-const STEPS: [(u32, Step); 32] = [
+pub(crate) const ALL: &[(u32, Step)] = &[
     (8, Operator::create),
     (12, Operator::start_guest),
     (8, Operator::mount),
@@ -75,6 +75,19 @@ const STEPS: [(u32, Step); 32] = [
     (2, Operator::back_up_metadata),
     (2, Operator::restore_metadata_of_any_age),
     (1, Operator::go_back),
+];
+
+/// Mostly interrupted commands and restores of the metadata, and what they need.
+pub(crate) const INTERRUPTED: &[(u32, Step)] = &[
+    (2, Operator::create),
+    (2, Operator::delete),
+    (1, Operator::clone_volume),
+    (1, Operator::add_mirror),
+    (1, Operator::remove_mirror),
+    (16, Operator::interrupt_overwrite),
+    (10, Operator::interrupt_copy),
+    (1, Operator::back_up_metadata),
+    (2, Operator::restore_metadata_of_any_age),
 ];
 
 pub(crate) struct Operator {
@@ -126,8 +139,8 @@ impl Operator {
         operator.back_up_metadata().map(|()| operator)
     }
 
-    pub(crate) fn step(&mut self) -> anyhow::Result<()> {
-        let (_, step) = *STEPS.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
+    pub(crate) fn step(&mut self, steps: &[(u32, Step)]) -> anyhow::Result<()> {
+        let (_, step) = *steps.choose_weighted(&mut self.random, |(weight, _)| *weight)?;
         self.count += 1;
         self.add_coded_reader()?;
         self.change_fill()?;
