@@ -13,7 +13,7 @@ use super::{Step, repeat};
 use crate::cluster::{Node, Role};
 use crate::guest::Order;
 use crate::history::{Kind, Operation};
-use crate::plan::{chance, draw, one_of, up_to};
+use crate::plan::{chance, draw, one_of};
 use crate::sectors::{self, Value};
 use crate::volume::{Volume, now};
 use crate::{coverage, trace};
@@ -31,10 +31,12 @@ use tokio::time::sleep;
 
 const MIXTURE_IS_MARKED: &str = "mixture_is_marked";
 /// A little more than an undisturbed restore takes.
-const RESTORE_TIME: Duration = Duration::from_millis(1500);
+const RESTORE_TIME: Duration = Duration::from_millis(1200);
 const SCHEDULE: &str = "every 1s keep 1";
 /// That schedule is due within this time.
 const SCHEDULE_TIME: Duration = Duration::from_secs(2);
+/// After this order, a mixture differs from both contents, wherever the overwrite has stopped.
+const CHANGE_ALL_PARTS: Order = Order::Rewrite { position: Some(0) };
 /// Stands for the id of a gateway in the operator's sessions.
 const HOLDER: &str = "operator";
 
@@ -66,8 +68,12 @@ pub(super) async fn run(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl
     metadata.back_up().await;
     volumes.create().await;
     backups::add_store(calls).await;
+    let volume = volumes.all().next().expect("it was just created");
     volumes.wait_until_opened().await;
-    sleep(up_to(calls.cluster.plan.burst_pause_max)).await;
+    if chance(0.7) {
+        volumes.close_with(&volume, CHANGE_ALL_PARTS).await;
+        volumes.replace_lost_guests();
+    }
 
     let (snapshot, content) = snapshots.read_any(&mut volumes).await;
     let config = ClientConfig { mds: calls.cluster.mds_addresses(), ..ClientConfig::default() };
@@ -75,7 +81,7 @@ pub(super) async fn run(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl
         calls,
         metadata: &metadata,
         client: ClusterClient::new(config, &mut Registry::default()),
-        volume: volumes.all().next().expect("it was just created"),
+        volume,
         backup: backups::back_up(calls, &snapshot.name).await,
         content,
     };
@@ -89,7 +95,7 @@ pub(super) async fn run(calls: &Rc<Calls>, servers: &Servers, begin_faults: impl
             }
             metadata.lose_and_restore().await;
         } else {
-            volumes.close(&overwrites.volume).await;
+            volumes.close_with(&overwrites.volume, CHANGE_ALL_PARTS).await;
             overwrites.take(step).await;
         }
         volumes.replace_lost_guests();

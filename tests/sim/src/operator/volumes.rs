@@ -88,8 +88,13 @@ impl Volumes {
 
     /// Ends the guest of a volume, which first reads all of it.
     pub(super) async fn close(&self, volume: &Volume) {
+        self.close_with(volume, Order::Close).await;
+    }
+
+    /// The same with any order that ends a guest.
+    pub(super) async fn close_with(&self, volume: &Volume, order: Order) {
         for (_, guest) in self.all.iter().filter(|(it, _)| it.name == volume.name) {
-            self.end(guest, Order::Close).await;
+            self.end(guest, order).await;
         }
     }
 
