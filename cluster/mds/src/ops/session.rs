@@ -125,7 +125,7 @@ impl Sessions {
         let check = |state: &MetaState, volume: &Volume| {
             may_resume(volume, on_record(state, volume, resumes))?;
             follows(volume, on_record(state, volume, newest))?;
-            self.may_open(volume, gateway, force)
+            self.may_open(volume, gateway, force, resumes)
                 .map_err(|held| self.interrupt_move(state, volume).unwrap_or(held))?;
             if force || resumes.is_some() || volume.was_last_with(gateway) {
                 Ok(())
@@ -291,8 +291,15 @@ impl Sessions {
         held.map_or(Ok(()), |(row, gateway)| self.require_no_other_waiter(row, gateway))
     }
 
-    /// Refuses while another gateway's lease is valid.
-    fn may_open(&self, volume: &Volume, gateway: &Gateway, force: bool) -> Result<(), Refusal> {
+    /// Refuses while another gateway's lease is valid. A resume after a reboot may try again,
+    /// because a final refusal would fail its export for good.
+    fn may_open(
+        &self,
+        volume: &Volume,
+        gateway: &Gateway,
+        force: bool,
+        resumes: Option<Epoch>,
+    ) -> Result<(), Refusal> {
         let Some(session) = volume.session.as_ref().filter(|session| !session.gateway.is(gateway))
         else {
             return Ok(());
@@ -301,7 +308,17 @@ impl Sessions {
         if left.is_zero() || force {
             return Ok(());
         }
-        let twin = if session.gateway.id == gateway.id {
+        let is_twin = session.gateway.id == gateway.id;
+        if is_twin && resumes.is_some() {
+            return Err(Refusal::unavailable(format!(
+                "waiting for the lease that this host had before it was rebooted: name={} \
+                 lease_left_ms={}",
+                volume.name,
+                left.as_millis()
+            )));
+        }
+
+        let twin = if is_twin {
             " with the same id (of another host, which then needs an id of its own, or of this \
                  host before it was rebooted)"
         } else {

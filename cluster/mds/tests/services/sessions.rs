@@ -43,6 +43,8 @@ async fn gateways_of_one_id_on_two_hosts_do_not_take_volumes_from_each_other() {
     lab.sessions.open(open("first", None)).await.expect("opened");
     let refused = unmet(lab.sessions.open(open("second", None)).await, "with the same id");
     assert!(refused.message().contains("gateway=localhost lease_left_ms="), "{refused}");
+    let waits = lab.sessions.open(open("rebooted", Some(1))).await.expect_err("has no lease yet");
+    assert_eq!(waits.code(), Code::Unavailable, "{waits}");
 
     let renewal = |place: &str| pb::RenewSessionsRequest {
         gateway: "localhost".into(),
