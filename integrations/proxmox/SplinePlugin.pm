@@ -220,7 +220,8 @@ sub options (@) {
 sub on_add_hook ($class, $storeid, $scfg, @) {
     return if defined $scfg->{'spline-prefix'};
     open(my $file, '<', $CA_FILE) or die "can not tell this cluster from others, set spline-prefix: $CA_FILE: $!\n";
-    my $digest = substr(sha256_hex($storeid, <$file>), 0, CLUSTER_DIGITS);
+    # The match removes the taint.
+    my ($digest) = substr(sha256_hex($storeid, <$file>), 0, CLUSTER_DIGITS) =~ /^(\w+)$/;
     $scfg->{'spline-prefix'} = substr($storeid, 0, PREFIX_LENGTH_MAX - CLUSTER_DIGITS - 1) . "-$digest";
     return;
 }
