@@ -72,17 +72,31 @@ pub(super) async fn ensure_own_snapshot(
     name: &VolumeName,
 ) -> Result<(), Refusal> {
     let why = format!(
-        "only an admin may delete or rename a snapshot that an admin's schedule has made; that \
-         schedule deletes it in time: name={name}"
+        "only an admin may delete or rename a snapshot that an admin's schedule has made: \
+         name={name}"
     );
     ensure(leadership, why, |state| {
         state.snapshot_named(name).is_ok_and(|(id, row)| {
-            let maker = row.maker.or_else(|| state.presumed_maker(id.volume, None));
             // No schedule would ever delete those that a removed volume has left.
             row.scheduled
-                && state.volume(id.volume).is_some()
-                && maker.is_some_and(Maker::is_admins)
+                && state.volume(id.volume).is_some_and(|it| state.is_admins_snapshot(it, row.maker))
         })
+    })
+    .await
+}
+
+/// For the deletion of a volume, or a new name. A move leaves the snapshots with the old copy,
+/// which has no protection.
+pub(super) async fn ensure_own_old_copy(
+    leadership: &Leadership,
+    name: &VolumeName,
+) -> Result<(), Refusal> {
+    let why = format!(
+        "only an admin may delete or rename an old copy with snapshots that an admin's schedule \
+         has made: name={name}"
+    );
+    ensure(leadership, why, |state| {
+        state.volume_named(name).is_some_and(|volume| state.keeps_admins_snapshots(volume))
     })
     .await
 }

@@ -2,7 +2,7 @@
 //! orchestrators.
 
 use super::routes::Routes;
-use super::schedule_rights::{ensure_labels_keep_groups, ensure_name_keeps_groups};
+use super::schedule_rights::{ensure_labels_keep_groups, ensure_name_keeps_groups, ensure_own_old_copy};
 use super::scope::author;
 use super::{attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
@@ -101,6 +101,7 @@ async fn rename(
     asked: pb::RenameVolumeRequest,
 ) -> Result<pb::Volume, Refusal> {
     let (old, new) = (name(&asked.name)?, name(&asked.new_name)?);
+    ensure_own_old_copy(leadership, &old).await?;
     let id = leadership.context.meta_log.read(|state| Some(state.volume_named(&old)?.id)).await?;
     if let Some(id) = id {
         ensure_name_keeps_groups(leadership, id, &new).await?;
@@ -183,6 +184,7 @@ async fn delete(
         }
     };
     let name = name(&asked.name)?;
+    ensure_own_old_copy(leadership, &name).await?;
     let deleted = leadership.volumes.delete(&name, asked.force, fate, asked.purge);
     Ok(pb::DeleteVolumeReply { expires_unix_ms: deleted.await? })
 }

@@ -3,6 +3,7 @@
 use super::{ROWS_MAX, Row, TaskTable, ids_where, require_room};
 use crate::MetaState;
 use crate::command::tasks::TaskCommand;
+use crate::record::Volume;
 use crate::record::tasks::{Maker, RowId, Schedule, Stage, Task};
 use crate::refusal::Refusal;
 use crate::row_key::Key;
@@ -216,6 +217,21 @@ impl MetaState {
         if self.level() >= Level::SCHEDULE_MAKERS { schedule.maker() } else { None }
     }
 
+    /// Whether an admin's schedule has made a scheduled snapshot of this volume. The schedules and
+    /// labels of an old copy are with the volume that has replaced it.
+    pub fn is_admins_snapshot(&self, volume: &Volume, recorded: Option<Maker>) -> bool {
+        let successor = volume.attributes.former_name.as_ref().and_then(|it| self.volume_named(it));
+        let presumed = || self.presumed_maker(successor.unwrap_or(volume).id, None);
+        recorded.or_else(presumed).is_some_and(Maker::is_admins)
+    }
+
+    /// Whether this is the old copy of a moved volume, and has snapshots of an admin's schedule.
+    pub fn keeps_admins_snapshots(&self, volume: &Volume) -> bool {
+        volume.attributes.former_name.is_some()
+            && (self.snapshots.listed_of(volume.id))
+                .any(|(_, row)| row.scheduled && self.is_admins_snapshot(volume, row.maker))
+    }
+
     /// The maker of a volume's scheduled snapshots or backups that record none. In doubt it is a
     /// group, so that neither a volume's new rule nor an operator deletes them.
     pub fn presumed_maker(&self, volume: VolumeId, store: Option<&str>) -> Option<Maker> {
@@ -225,6 +241,36 @@ impl MetaState {
             _ if self.may_be_in_group(volume, store) => Some(Maker::Group),
             Some(own) => own,
             None => Some(Maker::Operator),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::Command;
+    use crate::command::moves::MoveCommand;
+    use crate::command::snapshots::{Cut, Part, SnapshotCommand};
+    use crate::moves::lab::Lab;
+    use crate::record::snapshots::SnapshotId;
+    use crate::record::tasks::Maker;
+    use spline_types::Level;
+
+    #[test]
+    fn an_admins_snapshots_stay_an_admins_in_the_old_copy() {
+        for maker in [Maker::Admin, Maker::Group, Maker::Operator] {
+            let mut lab = Lab::at(Level::newest());
+            let row = lab.row("db");
+            let id = SnapshotId { volume: row.id, era: row.lineage.era };
+            let parts = vec![Part { id, epoch: row.epoch, name: "auto".parse().ok() }];
+            let cut = Cut { parts, scheduled: true, maker: Some(maker), now_ms: 1 };
+            lab.must(Command::Snapshots(SnapshotCommand::BeginCut(cut.clone())));
+            lab.must(Command::Snapshots(SnapshotCommand::FinishCut(cut)));
+            assert!(!lab.0.keeps_admins_snapshots(&lab.row("db")), "it may be removed");
+
+            let switch = lab.copying();
+            lab.must(Command::Moves(MoveCommand::Switch(switch)));
+            let old = lab.0.old_copies().next().expect("an old copy");
+            assert_eq!(lab.0.keeps_admins_snapshots(old), maker != Maker::Operator);
         }
     }
 }
