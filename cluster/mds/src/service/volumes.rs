@@ -2,7 +2,9 @@
 //! orchestrators.
 
 use super::routes::Routes;
-use super::schedule_rights::{ensure_labels_keep_groups, ensure_name_keeps_groups, ensure_own_old_copy};
+use super::schedule_rights::{
+    ensure_labels_keep_groups, ensure_name_keeps_groups, ensure_own_old_copy,
+};
 use super::scope::author;
 use super::{attributes, label_list, name, optional, optional_name, parsed, scope};
 use crate::clock::unix_ms;
