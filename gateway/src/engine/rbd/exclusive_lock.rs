@@ -73,6 +73,15 @@ impl LockState {
         let since = ours.filter(|_| goes_on).map_or(epoch, |last| last.since);
         Ok(Plan { from, last, epoch, since })
     }
+
+    /// The first session of the run that an export resumes after a crash of its host. The reboot
+    /// has replaced the nonce, but while the run's client has the lock, nobody else has had it.
+    fn run_before_reboot(&self, gateway: &str, resumes: Option<Epoch>) -> Option<Epoch> {
+        let (last, resumed) = (self.last.as_ref()?, resumes?);
+        let Some((owner, ClientOrigin::Foreign)) = &self.owner else { return None };
+        let is_resumed = last.gateway == gateway && (last.since..=last.epoch).contains(&resumed);
+        (is_resumed && owner.0 == last.client).then_some(last.since)
+    }
 }
 
 impl Holder {
@@ -104,9 +113,18 @@ impl Holder {
                 last.as_ref().is_some_and(|last| self.client_file.is_released(image, last.epoch));
             let owner = owner.map(|owner| (owner.clone(), self.client_file.origin_of(&owner.0)));
             let lock_state = LockState { owner, is_watched, last: last.clone(), is_closed };
-            lock_state
+            let run = lock_state.run_before_reboot(&self.gateway, options.resumes);
+            if run.is_some() && is_watched && !options.force {
+                return Err(OpenError::Unavailable(format!(
+                    "waiting for the lock that this host had before it was rebooted: \
+                     volume={volume}"
+                )));
+            }
+
+            let plan = lock_state
                 .plan(self.client_file.nonce(), options.force)
-                .map_err(|InUse(owner)| in_use(volume, &owner))?
+                .map_err(|InUse(owner)| in_use(volume, &owner))?;
+            Plan { since: run.unwrap_or(plan.since), ..plan }
         };
 
         if let Some(resumed) =
@@ -371,5 +389,25 @@ mod tests {
         assert_eq!(plan(lock_state(true), false), None);
         assert_eq!(plan(lock_state(true), true), Some((true, 8, 8)));
         assert_eq!(plan(lock_state(false), false), Some((false, 8, 8)), "a dead one");
+    }
+
+    #[test]
+    fn a_run_outlasts_a_reboot_only_while_its_client_has_the_lock() {
+        let last = "1 epoch=7 since=5 state=locked client=old place=a gateway=g";
+        let run = |owner: Option<&str>, gateway: &str, resumes: Option<u64>| {
+            let state = LockState {
+                owner: owner.map(|client| (Owner(client.to_owned()), ClientOrigin::Foreign)),
+                is_watched: false,
+                last: last.parse().ok(),
+                is_closed: false,
+            };
+            state.run_before_reboot(gateway, resumes.map(Epoch::new))
+        };
+        assert_eq!(run(Some("old"), "g", Some(6)), Some(Epoch::new(5)));
+        assert_eq!(run(Some("old"), "g", Some(4)), None, "an earlier run");
+        assert_eq!(run(Some("old"), "g", None), None, "a new export");
+        assert_eq!(run(Some("old"), "h", Some(6)), None, "another host");
+        assert_eq!(run(Some("other"), "g", Some(6)), None, "another program has it");
+        assert_eq!(run(None, "g", Some(6)), None, "another program may have had it");
     }
 }
