@@ -85,7 +85,9 @@ impl Pinned {
         };
         if self.control.protects(&found) {
             let dir = if found.is_symlink() { self.path.metadata()? } else { found };
-            self.control = Control::of(&dir);
+            // In a user namespace /proc seems to be another user's. Pinned paths lead through it.
+            let is_proc = shown == Path::new("/proc");
+            self.control = if is_proc { Control::Root } else { Control::of(&dir) };
             return Ok(());
         }
 
