@@ -18,7 +18,9 @@ use spline_types::{Epoch, Level, VolumeId};
 
 /// How the name of the snapshot with the former content begins.
 const SNAPSHOT_WORD: &str = "before-restore";
-/// The label by which that snapshot names the backup.
+/// How it begins instead if the volume had a mark in doubt.
+const DOUBTFUL_WORD: &str = "possibly-incomplete";
+/// The label by which the snapshot with the former content names the backup.
 const BACKUP_LABEL: &str = "restored-backup";
 /// Restores may take a volume so far beyond its limit of snapshots.
 const RESERVED_SNAPSHOTS: usize = 16;
@@ -197,11 +199,14 @@ impl MetaState {
         let era = self.cut_closed(id, now_ms);
         let work = Work::Restore(InPlaceRestore { volume: id, era, backup: backup.clone(), size });
         let task = self.add_task(work, now_ms);
+        // The present content may be whole, and newer than any snapshot, so it is kept. It may also
+        // be a mixture, so no advice names it.
+        if is_in_doubt {
+            self.list_as(SnapshotId { volume: id, era }, DOUBTFUL_WORD, now_ms);
+        }
 
         let restore = Some(MarkedRestore { backup, pin, task, needed_bytes: None });
         let mark = match earlier {
-            // The present content may be whole, and newer than any snapshot.
-            Some(earlier) if is_in_doubt => Overwrite { before: era, restore, ..*earlier },
             Some(earlier) => Overwrite { restore, ..*earlier },
             None => {
                 let history = self.history();

@@ -121,3 +121,22 @@ fn restored_metadata_neither_repeats_a_restore_nor_serves_its_volume() {
     log(&mut lab, TaskCommand::Overwrite(accept)).expect("is accepted");
     assert!(may_open(&mut lab, "guest"));
 }
+
+#[test]
+fn a_restore_over_a_mark_in_doubt_advises_no_rollback_to_the_mixture() {
+    let mut lab = lab();
+    let first = order(&mut lab);
+    begin(&mut lab, first).expect("begins");
+    let former = lab.0.former_content(&lab.row("db")).expect("is listed");
+    lab.must(Command::Restore { now_ms: 600_000 });
+    log(&mut lab, TaskCommand::Upkeep).expect("keeps up");
+
+    let db = lab.row("db");
+    let pin = db.marked_restore().expect("is marked").pin;
+    lab.0.order_restore(db.id, db.epoch, pin, SIZE, 1).expect("is ordered");
+
+    assert_eq!(lab.0.former_content(&lab.row("db")), Some(former));
+    let present = SnapshotId { volume: db.id, era: db.lineage.era };
+    assert!(lab.0.snapshots.listed(present).is_ok(), "guests may have written since");
+    assert!(lab.0.title(present).contains(DOUBTFUL_WORD));
+}

@@ -122,7 +122,7 @@ impl MetaState {
     }
 
     pub(crate) fn order_rollback(&mut self, to: SnapshotId) {
-        // No snapshot is cut from a mixture, so the volume becomes whole.
+        // The volume becomes whole, unless the name of the snapshot warns of a mixture.
         self.set_overwrite(to.volume, None);
         let Some(mut volume) = self.owner(to.volume).cloned() else { return };
         let epoch = Epoch::new(volume.epoch.get().max(self.counters.epoch_floor).saturating_add(1));

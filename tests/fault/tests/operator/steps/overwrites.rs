@@ -137,13 +137,12 @@ impl Operator {
             Err(_) => vec![*before, *after],
         };
 
-        let mut is_in_doubt = false;
         for _ in 0..ADVICE_MAX {
             let mut refusal = match self.read_unless_marked(name, &allowed)? {
                 Ok(content) => {
+                    self.remove_snapshots(name, "before-restore", Some(*before))?;
                     // A restore that is repeated under a doubt saves the mixture too.
-                    let former = Some(*before).filter(|_| !is_in_doubt);
-                    self.remove_snapshots(name, "before-restore", former)?;
+                    self.remove_snapshots(name, "possibly-incomplete", None)?;
                     self.remove_snapshots(name, "loaded-", Some(*after))?;
                     return Ok(content);
                 }
@@ -161,7 +160,6 @@ impl Operator {
             *self.successes.entry("marks".into()).or_default() += 1;
             if self.random.random_bool(METADATA_LOSS_CHANCE) {
                 self.lose_metadata()?;
-                is_in_doubt = true;
                 refusal = self.read_unless_marked(name, &[])?.err().context("it is served")?;
             }
             let copy = self.pick(&COPIES).replace('_', name);
