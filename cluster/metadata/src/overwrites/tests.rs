@@ -140,3 +140,22 @@ fn a_restore_over_a_mark_in_doubt_advises_no_rollback_to_the_mixture() {
     assert!(lab.0.snapshots.listed(present).is_ok(), "guests may have written since");
     assert!(lab.0.title(present).contains(DOUBTFUL_WORD));
 }
+
+#[test]
+fn a_volume_at_its_limit_of_snapshots_is_backed_up_and_saved_from_level_8() {
+    for level in [Level::OPERATIONS, Level::OVERWRITES] {
+        let mut lab = Lab::at(level);
+        for number in 0..VOLUME_SNAPSHOTS_MAX {
+            lab.snapshot(&lab.row("db"), &format!("s{number}")).expect("is made");
+        }
+
+        assert!(lab.snapshot(&lab.row("db"), "more").is_err());
+        assert!(lab.0.may_keep_snapshot(&lab.row("db")).is_err());
+        for name in ["", "tmp-1"] {
+            let cut = lab.snapshot(&lab.row("db"), name);
+            assert_eq!(cut.is_ok(), level == Level::OVERWRITES, "{name}");
+        }
+        assert!((0..RESERVED_SNAPSHOTS).any(|_| lab.snapshot(&lab.row("db"), "").is_err()));
+        assert_eq!(lab.0.may_restore_in_place(&lab.row("db"), SIZE), Ok(()));
+    }
+}

@@ -10,10 +10,15 @@ use crate::record::snapshots::{Snapshot, SnapshotId, Stage};
 use crate::refusal::Refusal;
 use crate::schedule_rule::name_of_time;
 use spline_types::limits::{VOLUME_NAME_BYTES_MAX, VOLUME_SNAPSHOTS_MAX};
-use spline_types::{Epoch, Era, Labels, SnapshotName, VolumeId, VolumeName};
+use spline_types::{Epoch, Era, Labels, Level, SnapshotName, VolumeId, VolumeName};
 
 /// Most snapshots of a cluster. Their rows are kept in memory.
 pub(super) const SNAPSHOTS_MAX: usize = 1_000_000;
+/// Snapshots that live only as long as a copy may take a volume so far beyond its limit. The
+/// reserve of restores in place is larger.
+const TEMPORARY_SNAPSHOTS: usize = 8;
+/// How the name of the snapshot begins that a command cuts to read a volume.
+const TEMPORARY_PREFIX: &str = "tmp-";
 
 impl MetaState {
     /// The listed snapshot `VOLUME@SNAPSHOT`.
@@ -115,7 +120,10 @@ impl MetaState {
         let mut rows = Vec::new();
         for part in &cut.parts {
             let volume = self.volume_of(part)?;
-            self.may_cut(volume, part.id.era)?;
+            let is_temporary =
+                part.name.as_ref().is_none_or(|name| name.as_str().starts_with(TEMPORARY_PREFIX));
+            let has_reserve = is_temporary && self.level() >= Level::OVERWRITES;
+            self.may_cut(volume, part.id.era, if has_reserve { TEMPORARY_SNAPSHOTS } else { 0 })?;
             rows.push(Snapshot {
                 name: part.name.clone(),
                 stage: Stage::Cutting,
@@ -137,7 +145,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn may_cut(&self, volume: &Volume, era: Era) -> Result<(), Refusal> {
+    fn may_cut(&self, volume: &Volume, era: Era, reserve: usize) -> Result<(), Refusal> {
         if volume.lineage.era != era {
             return Err(Refusal::conflict(format!(
                 "the volume was cut meanwhile: name={}",
@@ -145,7 +153,7 @@ impl MetaState {
             )));
         }
         let count = self.snapshots.of_volume(volume.id).count();
-        if count >= VOLUME_SNAPSHOTS_MAX {
+        if count >= VOLUME_SNAPSHOTS_MAX + reserve {
             return Err(Refusal::no_space(format!(
                 "the volume has too many snapshots, delete some; hidden ones are kept by clones, \
                  also by those in the trash, so flatten or purge these: name={} hidden={} limit={VOLUME_SNAPSHOTS_MAX}",
@@ -182,7 +190,12 @@ impl MetaState {
     pub fn may_cut_closed(&self, volume: &Volume) -> Result<(), Refusal> {
         self.require_no_rollback(volume.id).map_err(Refusal::unavailable)?;
         self.ensure_whole(volume, Operation::Snapshot)?;
-        self.may_cut(volume, volume.lineage.era)
+        self.may_keep_snapshot(volume)
+    }
+
+    /// Checks that a volume has room for a snapshot that lasts, such as that of a clone.
+    pub fn may_keep_snapshot(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.may_cut(volume, volume.lineage.era, 0)
     }
 
     /// Cuts a hidden snapshot within the present command, and returns its era. A session is taken.

@@ -112,6 +112,8 @@ impl Snapshots {
             return self.add_over(id, asked, attributes).await;
         }
         asked.parent.ensure_clonable(asked.parent.lineage.era)?;
+        // A clone keeps its snapshot, so it must leave the reserve to backups.
+        self.context.meta_log.peek(|state| state.may_keep_snapshot(&asked.parent))?;
         let name = &asked.parent.name;
         let cut = self.cut_hidden(name).await?;
         if cut.id.volume != asked.parent.id {
