@@ -22,7 +22,6 @@ use spline_admin::snapshots::Snapshot;
 use spline_admin::volumes::{Attributes, SnapshotDisposal, Volume};
 use spline_client::SnapshotReader;
 use spline_types::limits::VOLUME_BYTES_MIN;
-use spline_types::space::SpacePriority;
 use spline_types::{BlockSize, ByteSize, VolumeName};
 use target::Target;
 
@@ -186,8 +185,7 @@ impl Loader<'_> {
         )
         .await?;
         let done = async {
-            let mut target =
-                Target::open(self.cluster, &provisional, SpacePriority::Guest).await?.empty();
+            let mut target = Target::open(self.cluster, &provisional).await?.empty();
             let filled = match self.fill(&mut target, Vec::new()).await {
                 Ok(()) => self.cut(&mut target).await,
                 failed => failed,
@@ -220,8 +218,7 @@ impl Loader<'_> {
         let undone = self.interrupt.or(undo_part(self.cluster, self.name, from)).await;
         undone.context("interrupted")??;
 
-        // So that no guest is refused for the space that this takes.
-        let mut target = Target::open(self.cluster, self.name, SpacePriority::Background).await?;
+        let mut target = Target::open(self.cluster, self.name).await?;
         let done = self.apply(&mut target, from, &base).await;
         let closed = target.close().await;
         base.close().await;

@@ -65,10 +65,10 @@ impl<'a> Target<'a> {
     pub(super) async fn open(
         cluster: &'a Cluster,
         name: &'a VolumeName,
-        priority: SpacePriority,
     ) -> anyhow::Result<Self> {
         let (writer, holder) = cluster.open_writer(name, HOLDER).await?;
-        let writer = Arc::new(writer.with_priority(priority));
+        // So that no guest is refused for the space that this takes.
+        let writer = Arc::new(writer.with_priority(SpacePriority::Background));
         let zeros_from = writer.geometry().size;
         Ok(Self {
             cluster,
