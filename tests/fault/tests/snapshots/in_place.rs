@@ -87,3 +87,18 @@ fn damage_that_nobody_knew_of_is_found_before_the_first_write() -> Result<()> {
     ensure!(fixture.run("volume info vm")?["snapshots"] == 0);
     present.ensure_in(&fixture.cluster, "vm")
 }
+
+#[test]
+fn the_catalogue_has_the_mark_before_the_first_write() -> Result<()> {
+    let mut fixture = BackupFixture::start("")?;
+    let Changed { restore, .. } = changed(&fixture, "")?;
+    let unmarked = fixture.cluster.dir().join("unmarked");
+    fixture.run(&format!("mds backup {}", unmarked.display()))?;
+    begin(&mut fixture, &restore)?;
+
+    fixture.worker.kill9()?;
+    spline_fault::operator::restore_newest_metadata(&mut fixture.cluster, &unmarked)?;
+    ensure!(fixture.run("volume info vm")?["overwrite"]["in_doubt"] == true);
+    ensure!(fixture.cluster.export("vm", true).is_err(), "it is served");
+    Ok(())
+}

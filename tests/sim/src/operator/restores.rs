@@ -30,7 +30,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const MIXTURE_IS_MARKED: &str = "mixture_is_marked";
-/// A little more than an undisturbed restore takes.
+/// How often, and how many times, a run looks whether a restore has passed its checks.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+const LOOKS_MAX: usize = 100;
+/// A little more than an undisturbed restore takes, without its wait for the catalogue.
 const RESTORE_TIME: Duration = Duration::from_millis(1200);
 const SCHEDULE: &str = "every 1s keep 1";
 /// That schedule is due within this time.
@@ -148,6 +151,14 @@ impl Overwrites<'_> {
         use Interruption::*;
         let Calls { cluster, mds, .. } = self.calls;
         let task = self.order().await;
+        // Most interruptions come after the wait for the catalogue, so that they meet writes.
+        let looks = if chance(0.75) { LOOKS_MAX } else { 0 };
+        for _ in 0..looks {
+            if self.mark().await.is_none_or(|mark| !mark.snapshot.is_empty()) {
+                break;
+            }
+            sleep(LOOK_EVERY).await;
+        }
         sleep(draw(Duration::ZERO..RESTORE_TIME)).await;
 
         let kind =

@@ -1,7 +1,8 @@
 //! Copies of the metadata: backups, and the catalogue, which is a backup without segments and audit
 //! log that three chunkservers keep.
 //!
-//! Called by [`crate::service`]. Must never know: generated types, the format of a copy.
+//! Called by [`crate::service`], and before an overwrite. Must never know: generated types, the
+//! format of a copy.
 
 use crate::ops::context::Context;
 use crate::ops::hosts::keyring::Keyring;
@@ -22,6 +23,10 @@ const HOLDERS: usize = 3;
 const BYTES_PER_SECOND: u64 = 400_000;
 /// Least and most seconds between two catalogues.
 const PAUSE: (u64, u64) = (5, 60);
+/// Longest wait for the holders. They ask each second, and workers give a call 5 s.
+const SPREAD_LIMIT: Duration = Duration::from_secs(4);
+/// How often that wait looks at their reports.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// A backup, with every change that was acknowledged before the call.
 ///
@@ -49,6 +54,10 @@ pub(crate) async fn newer(
     id: ChunkserverId,
     kept: Revision,
 ) -> Result<Option<Catalogue>, Refusal> {
+    if context.meta_log.peek(|state| state.chunkserver(id).is_some()) {
+        context.recovery.copies.lock().kept.insert(id, kept);
+    }
+
     let (revision, now) = (context.meta_log.revision(), Instant::now());
     // After the revision, so that no plain catalogue has a revision of a level that seals.
     let level = context.meta_log.peek(MetaState::format_level);
@@ -68,7 +77,10 @@ pub(crate) async fn newer(
     }
 
     let mut cache = context.recovery.catalogue.0.lock().await;
-    if cache.as_ref().is_none_or(|(last, next)| last.revision < revision && *next <= now) {
+    let awaited = context.recovery.copies.lock().awaited;
+    if cache.as_ref().is_none_or(|(last, next)| {
+        last.revision < revision && (*next <= now || last.revision < awaited)
+    }) {
         let authorities = Vec::from_iter(keyring.keys().values().cloned());
         let data = dump(context, move |store| catalogue::write(store, level, &authorities)).await?;
         let pause =
@@ -76,6 +88,35 @@ pub(crate) async fn newer(
         *cache = Some((Catalogue { revision, data }, now + pause));
     }
     Ok(cache.as_ref().map(|(last, _)| last).filter(|last| last.revision > kept).cloned())
+}
+
+/// Waits until the holders' catalogues have all that is logged, so that a restore of the metadata
+/// cannot undo it. The wait is limited, because a slow holder must not prevent a repair.
+pub(crate) async fn spread(context: &Context) {
+    let (revision, start) = (context.meta_log.revision(), Instant::now());
+    {
+        let mut copies = context.recovery.copies.lock();
+        copies.awaited = copies.awaited.max(revision);
+    }
+
+    while !is_kept(context, revision) {
+        if start.elapsed() >= SPREAD_LIMIT {
+            tracing::warn!("not all holders have the newest catalogue yet, going on without them");
+            return;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Whether all holders have reported a catalogue that is at least this new.
+fn is_kept(context: &Context, revision: Revision) -> bool {
+    let now = Instant::now();
+    let all = context.meta_log.peek(|state| {
+        let topology = context.topology();
+        holders(state, |id| topology.can_store(id, now))
+    });
+    let copies = context.recovery.copies.lock();
+    all.iter().all(|id| copies.kept.get(id).is_some_and(|kept| *kept >= revision))
 }
 
 /// The chunkservers that keep the catalogue: the oldest that are up and stay, on distinct hosts and

@@ -6,8 +6,8 @@ use crate::condition::{Kind, named};
 use crate::ops::soft_state::inventory::{Inventory, Missing};
 use crate::storage::meta_log::Revision;
 use spline_metadata::MetaState;
-use spline_types::VolumeId;
 use spline_types::lock::Mutex;
+use spline_types::{ChunkserverId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
@@ -50,12 +50,14 @@ pub(crate) struct Recovery {
     pub(in crate::ops) catalogue: Cache,
     /// Every catalogue of this revision or a later one is sealed.
     pub(in crate::ops) sealed_since: OnceLock<Revision>,
+    pub(in crate::ops) copies: Mutex<Copies>,
 }
 
 impl Default for Recovery {
     fn default() -> Self {
         let (round, concluding, concluded, catalogue, sealed_since) = Default::default();
-        Self { since: Instant::now(), round, concluding, concluded, catalogue, sealed_since }
+        let (since, copies) = (Instant::now(), Default::default());
+        Self { since, round, concluding, concluded, catalogue, sealed_since, copies }
     }
 }
 
@@ -136,6 +138,15 @@ pub(crate) struct Catalogue {
     pub revision: Revision,
     /// Its rows.
     pub data: Vec<u8>,
+}
+
+/// The catalogues that chunkservers keep.
+#[derive(Default)]
+pub(in crate::ops) struct Copies {
+    /// What each has last reported.
+    pub(in crate::ops) kept: BTreeMap<ChunkserverId, Revision>,
+    /// A caller waits for this revision, so an older catalogue is replaced without a pause.
+    pub(in crate::ops) awaited: Revision,
 }
 
 /// The last catalogue, and when the next one may be made.

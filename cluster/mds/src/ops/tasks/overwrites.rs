@@ -4,6 +4,7 @@
 //! store say, and then by its worker, which reads the backup and tells how much it must write.
 
 use super::Tasks;
+use crate::ops::recovery::metadata_copies;
 use crate::ops::room;
 use crate::ops::soft_state::store_query::StoredBackup;
 use crate::ops::volume::Volumes;
@@ -94,6 +95,9 @@ impl Tasks {
         needed_bytes: u64,
     ) -> Result<(), Refusal> {
         self.may_overwrite("a restore in place").await?;
+        // Restored metadata must have the mark. This comes first, because the next attempt at a
+        // restore that has begun writes without asking.
+        metadata_copies::spread(&self.context).await;
         // So that two restores do not count on the same room.
         let _turn = self.choosing.lock().await;
 
@@ -120,7 +124,10 @@ impl Tasks {
     ) -> Result<VolumeId, Refusal> {
         self.may_overwrite("loading a diff").await?;
         let base = self.snapshots.id_of(base).await?;
-        self.overwrite(OverwriteCommand::BeginLoad { base, epoch }).await.map(|()| base.volume)
+        self.overwrite(OverwriteCommand::BeginLoad { base, epoch }).await?;
+        // Restored metadata must have the mark.
+        metadata_copies::spread(&self.context).await;
+        Ok(base.volume)
     }
 
     /// Removes the mark of a volume, for its loader, or without an epoch for an operator.
