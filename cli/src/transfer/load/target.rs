@@ -62,10 +62,7 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) async fn open(
-        cluster: &'a Cluster,
-        name: &'a VolumeName,
-    ) -> anyhow::Result<Self> {
+    pub(super) async fn open(cluster: &'a Cluster, name: &'a VolumeName) -> anyhow::Result<Self> {
         let (writer, holder) = cluster.open_writer(name, HOLDER).await?;
         // So that no guest is refused for the space that this takes.
         let writer = Arc::new(writer.with_priority(SpacePriority::Background));

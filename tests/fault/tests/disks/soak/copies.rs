@@ -82,3 +82,14 @@ fn a_slow_move_gives_its_space_to_guests() -> anyhow::Result<()> {
     image.verify()?;
     guest.verify()
 }
+
+#[test]
+fn a_load_leaves_the_last_space_to_guests() -> anyhow::Result<()> {
+    let cluster = Cluster::for_moves_on_small_disks()?;
+    let file = cluster.dir().join("image.raw");
+    std::fs::write(&file, vec![7_u8; (CRITICAL_MIB * MIB) as usize])?;
+
+    refused(&cluster, &format!("volume load {} copy", file.display()), "free space first")?;
+    ensure!(volumes(&cluster)? == 0, "a destination was left behind");
+    Ok(())
+}
