@@ -45,7 +45,8 @@ pub(super) struct Found {
     pub(super) newest: MetadataCopy,
     /// The named source, if a catalogue is newer.
     pub(super) older: Option<MetaState>,
-    /// It was compared with a catalogue, so `newest` is about as new as the loss.
+    /// It was compared with the catalogues of most holders, so `newest` is about as new as the
+    /// loss.
     pub(super) is_recent: bool,
 }
 
@@ -196,7 +197,8 @@ impl Gathering {
             );
         }
 
-        let is_recent = all.offered != Revision::default();
+        // A minority may consist of former holders, whose catalogues can be of any age.
+        let is_recent = all.offered != Revision::default() && all.has_majority();
         let source = all.search.source;
         match (all.catalogue, empty) {
             (Some(newest), _) => Ok(Found { newest, older: source.map(|it| it.state), is_recent }),
@@ -302,6 +304,19 @@ mod tests {
 
         let search = Search { ignores_silent: true, ..from_source(at(1, 2)) };
         assert_eq!(newest(search, &offers).expect("found"), at(1, 7));
+    }
+
+    #[test]
+    fn the_catalogue_of_a_minority_does_not_count_as_recent() {
+        let is_recent = |callers: &[ChunkserverId]| {
+            let search = Search { ignores_silent: true, ..from_source(at(1, 2)) };
+            let (gathering, data) = (Gathering::new(search), catalogue("c", at(1, 7), &[]));
+            for id in callers {
+                gathering.offer("c", *id, &BOOK, at(1, 7), &data);
+            }
+            gathering.finish().expect("found").is_recent
+        };
+        assert_eq!([is_recent(&BOOK[..1]), is_recent(&BOOK[..2])], [false, true]);
     }
 
     #[test]
