@@ -109,10 +109,11 @@ impl MetaState {
             None => "roll it back to one of its snapshots".to_owned(),
         };
         Some(if self.is_overwrite_in_doubt(volume) {
+            // A load does not undo what may be guests' writes.
+            let redo = if mark.restore.is_some() { format!("{again}, or {back}") } else { back };
             format!(
                 "the restored metadata is from while it was overwritten; if that had ended, keep \
-                 its content with spline volume accept-loss {name}; only otherwise {again}, or \
-                 {back}"
+                 its content with spline volume accept-loss {name}; only otherwise {redo}"
             )
         } else if mark.restore.is_some() {
             format!("it may have only a part of a backup; {again}, or {back}")

@@ -54,7 +54,7 @@ impl NamedMove<'_> {
         drop(progress);
 
         let old_copy = match before.snapshots {
-            0 => "its old copy is deleted, by way of the trash if that is on".to_owned(),
+            0 => "its old copy is deleted, or waits in the trash".to_owned(),
             count => format!(
                 "its snapshots ({count}) stay in the pool in which they were taken, and keep an old \
                  copy there until they are deleted; they can be cloned, but not rolled back to"
