@@ -5,12 +5,13 @@
 
 use crate::commands::host::invitation::{self, Invitation};
 use crate::commands::host::until_done;
+use crate::config_file;
 use crate::flags::Global;
+use crate::mds_connection;
 use crate::setup::services::{self, MdsConfig};
 use crate::setup::steps::{DryRun, Steps};
 use crate::setup::{address, disks};
 use crate::ui::output::{Output, list};
-use crate::{config_file, mds_connection};
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use spline_admin::MdsClient;

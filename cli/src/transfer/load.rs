@@ -2,8 +2,8 @@
 //!
 //! A whole image becomes a new volume. A diff is applied to the volume that has its first snapshot
 //! (`diff_precheck`). If the result exists already, it is only compared (`comparison`). `target`
-//! writes. Invariant: nothing is overwritten that neither a snapshot nor the input has, and a volume
-//! with a part of a diff is marked (`mixture_is_marked`).
+//! writes. Invariant: nothing is overwritten that neither a snapshot nor the input has, and a
+//! volume with a part of a diff is marked (`mixture_is_marked`).
 
 mod comparison;
 mod diff_precheck;

@@ -18,7 +18,7 @@ use crate::ops::hosts::policy;
 use crate::storage::catalogue::{self, MetadataCopy};
 use crate::storage::tables::{ReadLock, Store, TABLES};
 use anyhow::{Context, bail, ensure};
-use catalogue_fetch::{Found, Gathering, Search};
+use catalogue_fetch::{Gathering, Search, SearchResult};
 use futures_util::future::LocalBoxFuture;
 use spline_atomic_file::{create_private, links, sync_directory};
 use spline_metadata::MetaState;
@@ -118,7 +118,7 @@ pub(crate) async fn restore(
     };
 
     let mut found = match (source, named) {
-        (Source::GoBack(_), Some(newest)) => Found { newest, older: None, is_recent: false },
+        (Source::GoBack(_), Some(newest)) => SearchResult { newest, older: None, is_recent: false },
         (_, named) => {
             let search = prepare_search(named, own.as_ref(), &keys, config).await?;
             let listener = TcpListener::bind(config.listen).await.with_context(|| {
@@ -223,8 +223,9 @@ fn restore_hosts(
 }
 
 /// The first state of the new history.
-fn first_state(found: Found, request: Restore) -> anyhow::Result<MetaState> {
-    let Found { newest: MetadataCopy { mut state, lacks_secrets, .. }, older, is_recent } = found;
+fn first_state(found: SearchResult, request: Restore) -> anyhow::Result<MetaState> {
+    let SearchResult { newest: MetadataCopy { mut state, lacks_secrets, .. }, older, is_recent } =
+        found;
     let now_ms = unix_ms();
     if lacks_secrets {
         tracing::warn!(

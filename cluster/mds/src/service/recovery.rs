@@ -73,9 +73,10 @@ async fn attend(call: &Call, asked: pb::AttendRequest) -> Result<pb::AttendReply
     let from = place(asked.from.ok_or_else(|| Refusal::invalid("the call names no chunkserver"))?);
     crate::ops::hosts::check_owner(&leadership.context, who, from.id)?;
     let kept = asked.catalogue.unwrap_or_default();
+    let authorities = Vec::from_iter(call.service.hosts.keyring.keys().values().cloned());
     let newer = metadata_copies::newer(
         &leadership.context,
-        &call.service.hosts.keyring,
+        authorities,
         from.id,
         Revision { history: kept.history, index: kept.revision },
     )

@@ -41,7 +41,7 @@ pub(super) struct Search {
 }
 
 /// The result of a search.
-pub(super) struct Found {
+pub(super) struct SearchResult {
     pub(super) newest: MetadataCopy,
     /// The named source, if a catalogue is newer.
     pub(super) older: Option<MetaState>,
@@ -174,7 +174,7 @@ impl Gathering {
             && all.has_majority()
     }
 
-    fn finish(&self) -> anyhow::Result<Found> {
+    fn finish(&self) -> anyhow::Result<SearchResult> {
         let all = std::mem::take(&mut *self.0.lock());
         ensure!(
             all.search.source.is_some() || all.clusters.len() < 2,
@@ -201,17 +201,19 @@ impl Gathering {
         let is_recent = all.offered != Revision::default() && all.has_majority();
         let source = all.search.source;
         match (all.catalogue, empty) {
-            (Some(newest), _) => Ok(Found { newest, older: source.map(|it| it.state), is_recent }),
+            (Some(newest), _) => {
+                Ok(SearchResult { newest, older: source.map(|it| it.state), is_recent })
+            }
             (None, Some(newest)) => {
                 tracing::warn!(
                     "no chunkserver has sent a catalogue: volumes that are not open will be called \
                      found-ID"
                 );
-                Ok(Found { newest, older: None, is_recent })
+                Ok(SearchResult { newest, older: None, is_recent })
             }
             (None, None) => {
                 let newest = source.expect("without a source there is an empty copy");
-                Ok(Found { newest, older: None, is_recent })
+                Ok(SearchResult { newest, older: None, is_recent })
             }
         }
     }
@@ -223,7 +225,7 @@ pub(super) async fn gather(
     listener: TcpListener,
     server: super::CatalogueServer,
     search: Search,
-) -> anyhow::Result<Found> {
+) -> anyhow::Result<SearchResult> {
     let gathering = Gathering::new(search);
     let begun = Instant::now();
     let complete = async {

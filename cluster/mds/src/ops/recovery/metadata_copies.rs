@@ -5,15 +5,16 @@
 //! format of a copy.
 
 use crate::ops::context::Context;
-use crate::ops::hosts::keyring::Keyring;
 use crate::ops::soft_state::recovery_progress::Catalogue;
 use crate::storage::catalogue;
 use crate::storage::meta_log::Revision;
 use crate::storage::tables::Store;
 use spline_metadata::MetaState;
 use spline_metadata::refusal::Refusal;
+use spline_trust::Authority;
 use spline_types::{ChunkserverId, Level};
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// As many as data has replicas by default.
@@ -50,7 +51,7 @@ pub(crate) async fn backup(context: &Context) -> Result<Vec<u8>, Refusal> {
 /// As [`backup`].
 pub(crate) async fn newer(
     context: &Context,
-    keyring: &Keyring,
+    authorities: Vec<Arc<Authority>>,
     id: ChunkserverId,
     kept: Revision,
 ) -> Result<Option<Catalogue>, Refusal> {
@@ -81,7 +82,6 @@ pub(crate) async fn newer(
     if cache.as_ref().is_none_or(|(last, next)| {
         last.revision < revision && (*next <= now || last.revision < awaited)
     }) {
-        let authorities = Vec::from_iter(keyring.keys().values().cloned());
         let data = dump(context, move |store| catalogue::write(store, level, &authorities)).await?;
         let pause =
             Duration::from_secs((data.len() as u64 / BYTES_PER_SECOND).clamp(PAUSE.0, PAUSE.1));
