@@ -15,7 +15,7 @@ const PROSE: [&str; 14] =
     ["a", "and", "as", "for", "has", "in", "is", "it", "may", "of", "on", "or", "to", "with"];
 
 /// Texts from which keys are derived.
-const KEY_PURPOSES: [&str; 2] = ["spline tier", "spline volume key"];
+const KEY_PURPOSES: [&str; 3] = ["spline catalogue", "spline tier", "spline volume key"];
 
 #[test]
 fn the_overview_has_each_command_and_fits_on_a_screen() {

@@ -180,7 +180,11 @@ async fn each_new_host_gets_a_secret_of_its_own_by_default() {
     let refused = nvme.export(more.clone()).await.expect_err("the level has no secrets");
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
 
-    lab.cluster.upgrade(pb::UpgradeClusterRequest::default()).await.expect("upgraded");
+    // A server that has just started waits for chunkservers.
+    while let Err(early) = lab.cluster.upgrade(pb::UpgradeClusterRequest::default()).await {
+        assert_eq!(early.code(), Code::Unavailable, "{early}");
+        tokio::time::sleep(config().heartbeat).await;
+    }
     let made = nvme.export(more.clone()).await.expect("allowed").into_inner();
     let secrets = |export: &pb::NvmeExport| {
         Vec::from_iter(export.hosts.iter().map(|host| host.secret.clone()))

@@ -10,6 +10,7 @@ use crate::record::file_systems::FileSystem;
 use crate::record::mirrors::MirrorId;
 use crate::record::overwrites::Overwrite;
 use crate::record::snapshots::{Layer, SnapshotId};
+use serde_json::json;
 use spline_types::limits::FILE_SYSTEM_BYTES_MIN;
 use spline_types::{CopysetId, Level, SegmentIndex};
 
@@ -38,6 +39,7 @@ const EXPECTED: &str = "
     Mirrored         +    +           +              +      +      +         +        +        -    -               -          -      -
     Standby          -    -           -              -      +      +         -        -        -    -               -          -      -
     Superseded       -    -           -              +      +      +         +        +        -    -               -          -      -
+    AwaitsEncryption -    -           -              +      +      +         +        +        +    +               +          +      -
 ";
 
 const OPERATIONS: [Operation; 13] = [
@@ -58,13 +60,32 @@ const OPERATIONS: [Operation; 13] = [
 const REDIRECT: &str = "1 to=b id=8 since=1 epoch=1 next=1 block_size=512 volatile_cache=false \
                         rotational=false discard_bytes=0";
 
+const PUBLIC_KEY: &str = "7b4e909bbe7ffe44c465a220037d608ee35897d31ef972f07f74892cb0f73f13";
+
+/// Adds a tenant without a key, and returns the name of its volume.
+fn add_tenant(lab: &mut Lab) -> &'static str {
+    lab.must(Command::Found { cluster: "c".into() });
+    lab.must(Command::RaiseLevel { level: Level::TENANT_ENCRYPTION, force: true });
+    let authority = spline_trust::Authority::generate().expect("a key");
+    let closed = json!({"networks": [], "until_ms": null});
+    for command in [
+        json!({"hosts": {"found": [authority.certificate(), 1, closed, []]}}),
+        json!({"tenants": {"add": {"name": "acme", "settings": {"max_bytes": 1 << 30}, "key": null}}}),
+    ] {
+        lab.must(serde_json::from_value(command).expect("a command"));
+    }
+    lab.create("acme/db");
+    "acme/db"
+}
+
 /// Puts `db`, which has two snapshots and a session, into a state. Returns its row.
 fn enter(lab: &mut Lab, state: &str) -> Volume {
-    let db = lab.open("db");
+    let volume_name = if state == "AwaitsEncryption" { add_tenant(lab) } else { "db" };
+    let db = lab.open(volume_name);
     let (index, copysets) = (SegmentIndex::new(0), vec![CopysetId::new(1)]);
     lab.must(Command::AllocateSegment { volume: db.id, epoch: db.epoch, index, copysets });
     for name in ["first", "second"] {
-        lab.snapshot(&lab.row("db"), name).expect("is made");
+        lab.snapshot(&lab.row(volume_name), name).expect("is made");
     }
 
     let (id, epoch) = (db.id, db.epoch);
@@ -140,6 +161,10 @@ fn enter(lab: &mut Lab, state: &str) -> Volume {
                 ..Mirror::new(MirrorId(1), name, site, role, 0)
             });
         }
+        "AwaitsEncryption" => {
+            let key = json!({"name": "a", "public": PUBLIC_KEY, "tenant": id.tenant()});
+            lab.0.counters.keys.push(serde_json::from_value(key).expect("a key"));
+        }
         other => panic!("no such state: {other}"),
     }
     lab.0.owner(id).expect("exists").clone()
@@ -153,6 +178,8 @@ fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
         Operation::Snapshot => return Some(lab.snapshot(row, "third")),
         Operation::Move => return Some(lab.record(row, REDIRECT)),
         Operation::FillByMove => return Some(lab.record(row, "1 from=c id=9 complete=false")),
+        // The copy would need a volume key, which the leader makes.
+        Operation::MoveKeepingName if lab.0.awaits_encryption(row) => return None,
         Operation::MoveKeepingName => return Some(lab.begin(row)),
         Operation::Adopt => {
             lab.0.change_volume(volume, |row| row.size = FILE_SYSTEM_BYTES_MIN);
@@ -160,9 +187,10 @@ fn apply(lab: &mut Lab, row: &Volume, operation: Operation) -> Option<Outcome> {
         }
         Operation::ExportOverNvme => nvme_export(volume),
         Operation::Resize => Command::ResizeVolume { volume, size: 2 * SIZE },
-        Operation::Rename => {
-            Command::RenameVolume { volume, name: "other".parse().expect("a name") }
-        }
+        Operation::Rename => Command::RenameVolume {
+            volume,
+            name: format!("{}-new", row.name).parse().expect("a name"),
+        },
         Operation::RollBack => {
             Command::Snapshots(SnapshotCommand::RollBack(SnapshotId::new(volume.get(), 1), epoch))
         }
@@ -208,7 +236,7 @@ fn check(state: &str, operation: Operation, cell: &str) {
 
     if !["Moving", "OldCopy", "FileSystem", "Unformatted", "Mirrored", "Standby", "Superseded"]
         .contains(&state)
-        && state != "Overwritten"
+        && !["Overwritten", "AwaitsEncryption"].contains(&state)
         && ![Operation::MoveKeepingName, Operation::Adopt].contains(&operation)
     {
         let mut older = Lab::at(Level::POOLS);

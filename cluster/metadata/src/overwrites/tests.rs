@@ -4,7 +4,7 @@ use super::*;
 use crate::command::Command;
 use crate::command::snapshots::SnapshotCommand;
 use crate::command::tasks::{Ending, TaskCommand};
-use crate::moves::lab::{Lab, SIZE, open_session};
+use crate::moves::lab::{Lab, SIZE};
 use crate::record::tasks::{Findings, Location, Progress};
 
 fn log(lab: &mut Lab, command: TaskCommand) -> Outcome {
@@ -47,8 +47,7 @@ fn end(lab: &mut Lab, attempt: Attempt, ending: Ending) {
 }
 
 fn may_open(lab: &mut Lab, holder: &str) -> bool {
-    let db = lab.row("db");
-    lab.0.apply(&open_session(db.id, db.epoch, holder.into())).is_ok()
+    lab.open_as("db", holder).is_ok()
 }
 
 #[test]
