@@ -224,13 +224,18 @@ fn restore_hosts(
 
 /// The first state of the new history.
 fn first_state(found: SearchResult, request: Restore) -> anyhow::Result<MetaState> {
-    let SearchResult { newest: MetadataCopy { mut state, lacks_secrets, .. }, older, is_recent } =
-        found;
+    let SearchResult { newest, older, is_recent } = found;
+    let MetadataCopy { mut state, lacks_secrets, has_seal, .. } = newest;
     let now_ms = unix_ms();
     if lacks_secrets {
+        // Those of an older source are no substitute: they may have been removed after a leak.
+        let cause = if has_seal {
+            "the authority's key, which opens the catalogue's secrets, is missing"
+        } else {
+            "the catalogue has no secrets, because it was made without the key of an authority"
+        };
         tracing::warn!(
-            "no key opens the catalogue's secrets, so webhooks and single sign-on are removed, and \
-             NVMe hosts need new secrets; to keep them, empty data_dir and restore with --key"
+            "{cause}; add webhooks and single sign-on again, and give each NVMe host a new secret"
         );
     }
     if state.format_level() < Level::MANAGED {

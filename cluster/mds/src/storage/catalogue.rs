@@ -37,13 +37,15 @@ pub(crate) struct MetadataCopy {
     pub(crate) is_authentic: bool,
     /// It has secrets that no key has opened.
     pub(crate) lacks_secrets: bool,
+    /// Some key can open it. A server without the key of an authority seals nothing.
+    pub(crate) has_seal: bool,
 }
 
 impl MetadataCopy {
     /// A copy without a seal, which includes the log up to the index `applied`.
     pub(crate) fn unsealed(state: MetaState, applied: Option<u64>) -> Self {
         let revision = Revision { history: state.history(), index: applied.unwrap_or(0) };
-        Self { state, revision, is_authentic: false, lacks_secrets: false }
+        Self { state, revision, is_authentic: false, lacks_secrets: false, has_seal: false }
     }
 }
 
@@ -112,6 +114,7 @@ pub(crate) fn read(bytes: &[u8], authorities: &[Arc<Authority>]) -> io::Result<M
     let has_secrets = rest.try_get_u8()? != 0;
     let public = take_part(&mut rest).ok_or_else(damaged)?;
 
+    let has_seal = !rest.is_empty();
     let covered = &content[..content.len() - rest.len()];
     let keys = authorities.iter().map(|it| key_of(it)).collect::<io::Result<Vec<_>>>()?;
     let opened = std::iter::from_fn(|| take_part(&mut rest))
@@ -129,6 +132,7 @@ pub(crate) fn read(bytes: &[u8], authorities: &[Arc<Authority>]) -> io::Result<M
     Ok(MetadataCopy {
         is_authentic: opened.is_some(),
         lacks_secrets: has_secrets && opened.is_none(),
+        has_seal,
         ..MetadataCopy::unsealed(state, applied.map(|at| at.index))
     })
 }
@@ -199,11 +203,19 @@ mod tests {
         let (_, bytes) = sample(Level::SEALED_CATALOGUES, &[authority()]);
         let secrets = || {
             let copy = read(&bytes, &[authority()]).expect("reads");
-            assert!(copy.lacks_secrets && !copy.is_authentic);
+            assert!(copy.lacks_secrets && copy.has_seal && !copy.is_authentic);
             let row = copy.state.row(EXPORT).expect("the export stays");
             serde_json::from_slice::<NvmeExport>(&row).expect("reads").secrets
         };
         assert_ne!(secrets(), secrets());
+    }
+
+    #[test]
+    fn without_an_authority_it_has_neither_secrets_nor_a_seal() {
+        let (_, bytes) = sample(Level::SEALED_CATALOGUES, &[]);
+        assert_eq!(secrets_in(&bytes), 0);
+        let copy = read(&bytes, &[authority()]).expect("reads");
+        assert!(copy.lacks_secrets && !copy.has_seal);
     }
 
     #[test]
