@@ -246,6 +246,12 @@ fn first_state(found: SearchResult, request: Restore) -> anyhow::Result<MetaStat
     }
 
     let is_up_to_date = matches!(request.source, Source::UpToDate(_)) && older.is_none();
+    if matches!(request.source, Source::UpToDate(_)) && !is_up_to_date {
+        tracing::warn!(
+            "a catalogue is newer than this server's metadata, so the server has missed changes, \
+             and --stopped-at-once and --up-to-date have no effect"
+        );
+    }
     let mut written = Vec::new();
     if let Some(older) = older {
         tracing::info!("a catalogue is newer than the source, which adds segments and audit log");

@@ -78,13 +78,33 @@ pub(super) async fn restore(
         // Only the process that is stopped here knows that it is up to date.
         let _ignored = IgnoredSignals::begin();
         program::run(&["systemctl", "stop", MDS], RESTORE_LIMIT).await?;
-        let restored = program::run(&line, RESTORE_LIMIT).await;
-        restored.and(program::run(&["systemctl", "start", MDS], RESTORE_LIMIT).await)
+        let restored = run_for_log(&line).await;
+        let started = program::run(&["systemctl", "start", MDS], RESTORE_LIMIT).await;
+        restored.and_then(|log| started.map(|_| log))
     };
     let what =
         "restart this host's metadata server as the only one, with the newest copy".to_owned();
-    steps.take(what, work).await?;
+    let log = steps.take(what, work).await?.unwrap_or_default();
+    for warning in warnings(&log) {
+        steps.warn(warning);
+    }
     Ok(notes)
+}
+
+/// Runs the restore, which must succeed. Returns its log.
+async fn run_for_log(line: &[&str]) -> anyhow::Result<String> {
+    let ended = program::attempt(line, RESTORE_LIMIT).await?;
+    let log = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
+    ensure!(ended.status.success(), "{} has failed: {log}", line.join(" "));
+    Ok(log)
+}
+
+/// The warnings in a log, without their time and module. A line of JSON stays whole.
+fn warnings(log: &str) -> impl Iterator<Item = &str> {
+    log.lines().filter_map(|line| match line.split_once(" WARN ") {
+        Some((_, rest)) => Some(rest.split_once(": ").map_or(rest, |(_, message)| message)),
+        None => line.contains(r#""level":"WARN""#).then_some(line),
+    })
 }
 
 /// Until this is dropped, Ctrl-C and the end of the terminal reach neither this process nor the
@@ -168,4 +188,19 @@ fn is_own(member: &Member) -> bool {
 
 fn is_silent(member: &Member) -> bool {
     member.heard_ms.is_none_or(|ms| ms >= SILENCE_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_warnings_of_the_restore_are_passed_on() {
+        let json = r#"{"level":"WARN","message":"a key is missing"}"#;
+        let log = format!(
+            "2027-01-09T20:19:49Z  INFO spline_mds::node: all is well\n\
+             2027-01-09T20:19:50Z  WARN spline_mds::node: some are silent: count=2\n{json}"
+        );
+        assert_eq!(Vec::from_iter(warnings(&log)), ["some are silent: count=2", json]);
+    }
 }
