@@ -200,6 +200,16 @@ impl MetaState {
         volume.has_plain_content() && self.requires_encryption(volume.id.tenant())
     }
 
+    /// Whether an encrypted copy is to replace the volume, and no guest can write it until then.
+    /// A guest from before [`Level::TENANT_ENCRYPTION`] may still have such a volume open.
+    pub fn is_closed_until_encrypted(&self, volume: &Volume) -> bool {
+        let is_open_for_move =
+            || self.move_of(volume.id).is_some_and(|it| it.replacement.closed_at.is_some());
+        self.awaits_encryption(volume)
+            && self.obstacle_to_encryption(volume).is_none()
+            && (volume.session.is_none() || is_open_for_move())
+    }
+
     /// Whether the volume is encrypted, or will be before a guest opens it.
     pub fn is_encrypted_for_guests(&self, volume: &Volume) -> bool {
         volume.attributes.encryption.key().is_some() || self.awaits_encryption(volume)

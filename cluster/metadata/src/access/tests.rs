@@ -246,3 +246,17 @@ fn check(state: &str, operation: Operation, cell: &str) {
         }
     }
 }
+
+#[test]
+fn a_volume_is_closed_until_encrypted_only_without_a_guest_and_an_obstacle() {
+    let mut lab = Lab::at(Level::SALVAGE);
+    let volume = enter(&mut lab, "AwaitsEncryption");
+    assert!(!lab.0.is_closed_until_encrypted(&volume), "a guest has it open");
+
+    let mut closed = Volume { session: None, ..volume };
+    assert!(lab.0.is_closed_until_encrypted(&closed));
+    assert!(!lab.0.is_closed_until_encrypted(&lab.row("db")), "it is of no tenant");
+
+    closed.attributes.file_system = Some(FileSystem { generation: 0, may_format: false });
+    assert!(!lab.0.is_closed_until_encrypted(&closed), "no move encrypts a file system");
+}

@@ -93,9 +93,17 @@ impl Tasks {
                 let by_latest = set_of(task_table.due(clock.latest_ms));
                 due.retain(|id| by_latest.contains(id));
             }
+            let has_exports = |volume: &Volume| {
+                let named = state.move_of(volume.id);
+                named.is_some_and(|named| context.gateways().has_exports(named, now))
+            };
             // After a loss or a part of an overwrite, new copies would replace the good ones.
+            // Before the encryption for a tenant, they would keep its plain text.
             let is_paused = |it: &Volume| {
-                it.trashed.is_some() || it.unaccepted_loss().is_some() || it.overwrite.is_some()
+                it.trashed.is_some()
+                    || it.unaccepted_loss().is_some()
+                    || it.overwrite.is_some()
+                    || (state.is_closed_until_encrypted(it) && !has_exports(it))
             };
             due.retain(|id| !state.owner(task_table.schedules[id].volume).is_some_and(is_paused));
             stores
