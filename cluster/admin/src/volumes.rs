@@ -73,6 +73,8 @@ plain_message! {
     pub stays_replicated: bool,
     /// The wrapping key of an encrypted volume; empty if it is plain.
     pub key: String,
+    /// It is plain although its tenant has a key, and cannot be exported until it is encrypted.
+    pub awaits_encryption: bool,
     /// Where it has moved; its own content is stale then. Otherwise empty.
     pub moved_to: String,
     /// The source of a move to it that is not finished. Otherwise empty.

@@ -35,7 +35,7 @@ class VolumeInfo(TypedDict):
     labels: dict[str, str]
     moved_to: str
     moving_from: str
-    moving: object
+    awaits_encryption: bool
     session: object
     rollback: object
 
@@ -100,9 +100,10 @@ class Client:
         body = {"size_bytes": size, "pool": pool, "source": source, "labels": labels}
         volume: VolumeInfo = self._call("PUT", _path("volumes", name), body)
 
-        # A tenant with a key gets an encrypted copy of a plain source, by a move.
+        # A tenant with a key gets an encrypted copy of a plain source, by a move. A server
+        # that makes no such copies does not send the field.
         deadline = time.monotonic() + ENCRYPTION_SECONDS
-        while source and volume["moving"]:
+        while source and volume.get("awaits_encryption"):
             if time.monotonic() > deadline:
                 raise ApiError("timeout", f"the encrypted copy is not finished: name={name}")
             time.sleep(PAUSE_SECONDS)

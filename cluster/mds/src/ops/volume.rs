@@ -184,6 +184,8 @@ pub(crate) struct VolumeInfo {
     pub overwrite: Option<OverwriteInfo>,
     /// The other ends of its moves.
     pub moves: MoveInfo,
+    /// See [`MetaState::awaits_encryption`].
+    pub awaits_encryption: bool,
 }
 
 /// What other tables say about the mark of an overwrite.
@@ -207,6 +209,7 @@ impl VolumeInfo {
             lease_left: Duration::ZERO,
             waiter: None,
             moves: MoveInfo::default(),
+            awaits_encryption: state.awaits_encryption(volume),
             bytes_stored: 0,
             coded_bytes: 0,
             health: VolumeHealth::Unknown,

@@ -247,6 +247,7 @@ pub(super) fn volume(info: &VolumeInfo) -> pb::Volume {
         old_copy_of: visible(volume.attributes.former_name.as_ref()),
         move_in_doubt: info.moves.is_in_doubt,
         moving: info.moves.running.as_ref().map(running_move),
+        awaits_encryption: info.awaits_encryption,
         health: info.health.name().to_owned(),
         loss: volume.unaccepted_loss().map(|it| it.verdict.name().to_owned()).unwrap_or_default(),
         key: match &volume.attributes.encryption {

@@ -50,7 +50,7 @@ impl Volumes {
         let _busy = self.busy.enter(name.as_str())?;
         let found = self.mds.find(&name).await.map_err(of_cluster)?;
         let volume = match (found, source) {
-            (Some(volume), Some(_)) if volume.encryption().is_some() => {
+            (Some(volume), Some(_)) if volume.awaits_encryption => {
                 return Err(being_encrypted(&name));
             }
             (Some(volume), _) => ensure_same(volume, range, source, &parameters)?,
@@ -68,7 +68,7 @@ impl Volumes {
             }
             return Err(status);
         }
-        if source.is_some() && volume.row.encryption().is_some() {
+        if source.is_some() && volume.row.awaits_encryption {
             return Err(being_encrypted(&name));
         }
 
