@@ -9,6 +9,8 @@ use std::time::Duration;
 const BLOCK: [u8; 4096] = [7; 4096];
 /// Longer than the pause before a cancelled move is ordered again.
 const LIMIT: Duration = Duration::from_mins(1);
+/// Time for several runs of a schedule that is due each second.
+const SEVERAL_RUNS: Duration = Duration::from_secs(3);
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -57,6 +59,28 @@ fn a_clone_of_a_public_image_is_an_encrypted_copy_also_at_a_full_quota() -> Resu
     ensure!(cluster.run("clone public/base@1 acme/web")?["existed"] == true);
     ensure!(cluster.run("trash ls")?[0].is_null(), "the plain clone is in the trash");
     becomes_encrypted(&cluster, &host, "acme/web")
+}
+
+#[test]
+fn a_clone_awaits_its_encryption_also_after_a_cancel_and_its_schedule_waits() -> Result<()> {
+    let cluster = with_tenant("1G")?;
+    cluster.run("tenant set acme --key acme")?;
+    create(&cluster, "public/base")?;
+    cluster.run("snapshot create public/base@1")?;
+    let has_snapshot = || cluster.run("snapshot ls acme/web").map(|all| all[0].is_object());
+
+    // No gateway runs, so no move makes progress.
+    cluster.run("clone public/base@1 acme/web --no-wait")?;
+    cluster.run("snapshot schedule acme/web every 1s keep 2")?;
+    cluster.run("volume move acme/web --cancel")?;
+    ensure!(cluster.run("volume info acme/web")?["awaits_encryption"] == true);
+    std::thread::sleep(SEVERAL_RUNS);
+    ensure!(!has_snapshot()?, "the plain clone has a snapshot");
+
+    let host = host(&cluster)?;
+    becomes_encrypted(&cluster, &host, "acme/web")?;
+    ensure!(cluster.run("volume info acme/web")?["awaits_encryption"] == false);
+    wait_until("a scheduled snapshot", LIMIT, || Ok(has_snapshot()?.then_some(())))
 }
 
 #[test]
