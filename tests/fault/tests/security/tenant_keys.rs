@@ -63,13 +63,14 @@ fn a_clone_of_a_public_image_is_an_encrypted_copy_also_at_a_full_quota() -> Resu
 
 #[test]
 fn a_clone_awaits_its_encryption_also_after_a_cancel_and_its_schedule_waits() -> Result<()> {
-    let cluster = with_tenant("1G")?;
+    let mut cluster = with_tenant("1G")?;
     cluster.run("tenant set acme --key acme")?;
     create(&cluster, "public/base")?;
     cluster.run("snapshot create public/base@1")?;
+    // Without a gateway, no move makes progress.
+    cluster.gateway.kill9()?;
     let has_snapshot = || cluster.run("snapshot ls acme/web").map(|all| all[0].is_object());
 
-    // No gateway runs, so no move makes progress.
     cluster.run("clone public/base@1 acme/web --no-wait")?;
     cluster.run("snapshot schedule acme/web every 1s keep 2")?;
     cluster.run("volume move acme/web --cancel")?;
