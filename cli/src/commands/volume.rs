@@ -90,9 +90,10 @@ pub(crate) async fn run(command: VolumeCommand, caller: &Caller) -> anyhow::Resu
         VolumeCommand::Losses { name } => losses::show(&client, &name, output).await,
         VolumeCommand::AcceptLoss { names } => losses::accept(&client, &names, output).await,
         VolumeCommand::Resize(ResizeFlags { name, size, size_flag }) => {
-            let now = async { Ok(client.get(&name).await?.size_bytes) };
-            let size = size.or(size_flag).context(NO_SIZE)?.total(now).await?;
-            let volume = client.resize(&name, size).await?;
+            let volume = match size.or(size_flag).context(NO_SIZE)? {
+                NewSize::Total(size) => client.resize(&name, size).await?,
+                NewSize::More(more) => client.grow_by(&name, more).await?,
+            };
             mds_connection::until_followed(&volume).await;
             warn_of_size(&client, &volume, output).await;
             output.print(&volume, changed)

@@ -349,7 +349,22 @@ impl MdsClient {
 
     /// Grows a volume.
     pub async fn resize(&self, name: &VolumeName, size: ByteSize) -> Result<Volume> {
-        let request = pb::ResizeVolumeRequest { name: name.to_string(), size_bytes: size.0 };
+        let request = pb::ResizeVolumeRequest {
+            name: name.to_string(),
+            size_bytes: size.0,
+            expected_size_bytes: None,
+        };
+        self.ensure(pb::volumes::Resize, request).await.map(Volume::from)
+    }
+
+    /// Adds to the size of a volume, and never twice. Fails if the size changes meanwhile.
+    pub async fn grow_by(&self, name: &VolumeName, more: ByteSize) -> Result<Volume> {
+        let present = self.get(name).await?.size_bytes;
+        let request = pb::ResizeVolumeRequest {
+            name: name.to_string(),
+            size_bytes: present.saturating_add(more.0),
+            expected_size_bytes: Some(present),
+        };
         self.ensure(pb::volumes::Resize, request).await.map(Volume::from)
     }
 

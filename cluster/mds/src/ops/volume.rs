@@ -51,6 +51,8 @@ pub(crate) struct Volumes {
     context: Arc<Context>,
     /// Locked before the topology.
     recent_survey: Arc<Mutex<RecentSurvey>>,
+    /// Held from reading a volume's size until its new size is logged.
+    resizing: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Who changes a volume.
@@ -232,7 +234,7 @@ impl VolumeInfo {
 impl Volumes {
     /// Uses the shared context.
     pub(crate) fn new(context: Arc<Context>) -> Self {
-        Self { context, recent_survey: Arc::default() }
+        Self { context, recent_survey: Arc::default(), resizing: Arc::default() }
     }
 
     /// Creates a volume. A provisional one is deleted once nobody has held it for a lease, unless
@@ -339,11 +341,27 @@ impl Volumes {
     /// Grows a volume.
     ///
     /// # Errors
-    /// `Invalid` for a bad size, `Precondition` if it is smaller than the current one.
-    pub(crate) async fn resize(&self, name: &VolumeName, size: u64) -> Result<VolumeInfo, Refusal> {
+    /// `Invalid` for a bad size, `Precondition` if it is smaller than the current one, or if the
+    /// current one is not the `expected` one.
+    pub(crate) async fn resize(
+        &self,
+        name: &VolumeName,
+        size: u64,
+        expected: Option<u64>,
+    ) -> Result<VolumeInfo, Refusal> {
         self.context.may_decide().await?;
+        let _resizing = self.resizing.lock().await;
         let volume = self.get(name).await?.volume;
         check_size(size, volume.block_size)?;
+        if let Some(expected) = expected.filter(|expected| *expected != volume.size) {
+            return Err(Refusal::precondition(format!(
+                "the size has changed meanwhile, by another resize or by an attempt of this one \
+                 whose answer was lost; repeat this only if the volume is still too small: \
+                 name={name} size={} expected={expected}",
+                volume.size
+            )));
+        }
+
         // An orchestrator repeats its requests, also during a move.
         if size == volume.size && volume.attributes.move_record.redirect.is_none() {
             return self.get(name).await;

@@ -95,7 +95,10 @@ async fn resize(
     leadership: &Leadership,
     asked: pb::ResizeVolumeRequest,
 ) -> Result<pb::Volume, Refusal> {
-    Ok(volume(&leadership.volumes.resize(&name(&asked.name)?, asked.size_bytes).await?))
+    let name = name(&asked.name)?;
+    let info =
+        leadership.volumes.resize(&name, asked.size_bytes, asked.expected_size_bytes).await?;
+    Ok(volume(&info))
 }
 
 async fn rename(

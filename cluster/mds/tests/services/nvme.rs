@@ -104,7 +104,11 @@ async fn changes_reach_the_portals_and_outlast_a_restart() {
     assert_eq!(made.portals.len(), 3);
     one.until(|it| it.orders.iter().any(|it| it.hosts[0].networks == ["127.0.0.1/32"])).await;
 
-    let grow = pb::ResizeVolumeRequest { name: "a".into(), size_bytes: 2 * GIB };
+    let grow = pb::ResizeVolumeRequest {
+        name: "a".into(),
+        size_bytes: 2 * GIB,
+        expected_size_bytes: None,
+    };
     lab.volumes.resize(grow).await.expect("grown");
     nvme.deny(pb::DenyNvmeRequest { volume: "a".into(), host: HOST.into() }).await.expect("denied");
     one.until(|it| it.orders[0].hosts.is_empty() && it.orders[0].size_bytes == 2 * GIB).await;

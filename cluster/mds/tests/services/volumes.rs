@@ -15,12 +15,20 @@ async fn volumes_are_created_grown_renamed_and_deleted() {
     assert_eq!(lab.create("b", (64 << 40) + 4096).await, Err(Code::InvalidArgument));
     lab.create("b", 1 << 20).await.expect("created");
 
-    let resize = |size_bytes| pb::ResizeVolumeRequest { name: "a".into(), size_bytes };
+    let resize = |size_bytes| pb::ResizeVolumeRequest {
+        name: "a".into(),
+        size_bytes,
+        expected_size_bytes: None,
+    };
     assert_eq!(
         lab.volumes.resize(resize(2 * GIB)).await.expect("grown").into_inner().size_bytes,
         2 * GIB
     );
     unmet(lab.volumes.resize(resize(GIB)).await, "can not shrink");
+
+    let grow = pb::ResizeVolumeRequest { expected_size_bytes: Some(2 * GIB), ..resize(3 * GIB) };
+    lab.volumes.resize(grow.clone()).await.expect("grown");
+    unmet(lab.volumes.resize(grow).await, "the size has changed meanwhile");
 
     assert_eq!(lab.rename("a", "b", false).await.expect_err("refused").code(), Code::AlreadyExists);
     refused(lab.rename("a", "file:c", false).await, Code::InvalidArgument, "choose another");

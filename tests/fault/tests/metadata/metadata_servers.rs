@@ -277,7 +277,11 @@ fn leader_cut_off() -> anyhow::Result<()> {
         let old = fixture.cluster.metadata_leader()?;
         let mut volumes = VolumesClient::new(fixture.connect(old)?);
         fixture.cluster.cut_off(old)?;
-        let request = pb::ResizeVolumeRequest { name: MARKER.into(), size_bytes: 2 << 30 };
+        let request = pb::ResizeVolumeRequest {
+            name: MARKER.into(),
+            size_bytes: 2 << 30,
+            expected_size_bytes: None,
+        };
         let change = fixture.runtime.spawn(async move { volumes.resize(request).await });
         fixture.wait_for_successor(old)?;
         ensure!(!fixture.serves(old)?, "two servers answer as leaders");

@@ -11,7 +11,11 @@ async fn the_least_loaded_server_gets_a_file_system_until_it_closes_it() {
     assert_eq!(lab.locate("g").await.unwrap(), SECOND);
     assert_eq!(lab.locate("f").await.unwrap(), FIRST);
 
-    let resize = pb::ResizeVolumeRequest { name: "f".into(), size_bytes: 2 * GIB };
+    let resize = pb::ResizeVolumeRequest {
+        name: "f".into(),
+        size_bytes: 2 * GIB,
+        expected_size_bytes: None,
+    };
     lab.volumes().resize(resize).await.unwrap();
     until(async || first.order().await.size_bytes == 2 * GIB).await;
 
