@@ -158,6 +158,22 @@ pub(crate) fn warn_unless_raw(volume: &str, output: Output) {
     }
 }
 
+/// Refuses a `file:` volume whose name and content both say that it is no raw disk. The content
+/// alone does not count, because a guest decides on that.
+pub(crate) fn ensure_raw_disk(volume: &str) -> anyhow::Result<()> {
+    if let Some(path) = volume.strip_prefix("file:")
+        && container_formats::Container::of_name(path).is_some()
+        && let Ok(Some(found)) = source::container_at(path.as_ref())
+    {
+        anyhow::bail!(
+            "this file is {}, but would be served as a raw disk, and a guest that writes would \
+             damage it; `spline volume load {path} NAME` says how to get the disk out",
+            found.what
+        );
+    }
+    Ok(())
+}
+
 /// Refuses a move from a file that is no raw disk, or to one whose name promises something else.
 /// A move copies bytes, and converts nothing.
 pub(crate) fn ensure_raw_move(source: &VolumeName, destination: &VolumeName) -> anyhow::Result<()> {

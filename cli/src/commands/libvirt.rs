@@ -18,6 +18,7 @@ use crate::exports::nebd::{files, last_error, status};
 use crate::exports::{self, guest_export};
 use crate::flags::value::{is_of_cluster, snapshot};
 use crate::flags::{Export, GatewayAddress, Host, RuntimeDir};
+use crate::transfer;
 use crate::ui::exit_status::Refusal;
 use crate::ui::output::Output;
 use crate::ui::wait::Wait;
@@ -147,6 +148,11 @@ impl Hook {
                  {volume}@NAME, and give the domain that: volume={volume}"
             );
         }
+        // A guest that runs already must be able to move.
+        for disk in disks.iter().filter(|disk| !is_incoming && disk.is_raw && !disk.read_only) {
+            transfer::ensure_raw_disk(&disk.volume)?;
+        }
+
         for disk in disks {
             let export = self.host.export(&disk.volume, disk.read_only);
             let spec = exports::spec(Export { migrate: is_incoming, ..export }, disk.listen())?;

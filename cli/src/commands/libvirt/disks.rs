@@ -29,6 +29,8 @@ pub(super) struct Disk {
     pub(super) kind: Kind,
     pub(super) socket: PathBuf,
     pub(super) read_only: bool,
+    /// Whether QEMU passes the guest's writes on as they are, without a format or an overlay.
+    pub(super) is_raw: bool,
     queues: u16,
 }
 
@@ -76,6 +78,7 @@ pub(super) fn of_domain(xml: &str, runtime_dir: &Path) -> anyhow::Result<Vec<Dis
     for disk in domain.disks() {
         let child = |name| children(disk, name).next();
         let queues = child("driver").and_then(|driver| driver.attribute("queues")?.parse().ok());
+        let format = child("driver").and_then(|driver| driver.attribute("type"));
 
         for (kind, socket) in disk.descendants().filter_map(socket_in) {
             let Some(name) = volume(&socket, runtime_dir) else { continue };
@@ -87,6 +90,7 @@ pub(super) fn of_domain(xml: &str, runtime_dir: &Path) -> anyhow::Result<Vec<Dis
                 kind,
                 socket,
                 read_only: child("readonly").is_some(),
+                is_raw: format.is_none_or(|format| format == "raw"),
                 queues: queues.unwrap_or(QUEUES_MAX),
             });
         }

@@ -138,6 +138,18 @@ fn a_read_only_volume_of_the_cluster_is_refused_with_the_remedy() -> anyhow::Res
 }
 
 #[test]
+fn a_file_is_refused_only_if_its_name_and_its_content_are_not_raw() -> anyhow::Result<()> {
+    let dir = tempdir()?;
+    let [host, _] = Libvirt::pair(dir.path())?;
+    host.sh(r"printf 'QFI\373' 1<>../data; cp ../data ../d.qcow2")?;
+    host.hook("prepare release")?;
+
+    host.sh("sed -i 's,+data[.]sock,+d.qcow2.sock,' web.xml")?;
+    ensure_error(host.hook("prepare"), "this file is a qcow2 image")?;
+    host.has(&[])
+}
+
+#[test]
 fn commands_are_repeatable_and_keep_a_lost_guest_from_its_volume() -> anyhow::Result<()> {
     let dir = tempdir()?;
     let [source, destination] = Libvirt::pair(dir.path())?;
