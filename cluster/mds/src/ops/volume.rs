@@ -356,7 +356,7 @@ impl Volumes {
         if let Some(expected) = expected.filter(|expected| *expected != volume.size) {
             return Err(Refusal::precondition(format!(
                 "the size has changed meanwhile, by another resize or by an attempt of this one \
-                 whose answer was lost; repeat this only if the volume is still too small: \
+                 whose answer was lost; check whether the change was made before you repeat it: \
                  name={name} size={} expected={expected}",
                 volume.size
             )));
