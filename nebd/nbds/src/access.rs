@@ -3,7 +3,7 @@
 //!
 //! A client is known by the fingerprint of its certificate, not by a name in it. So a name that is
 //! added again does not let the old key in, and there is no list of revoked certificates. Pure
-//! except for [`Access::load`]. Must not know: exports, connections.
+//! except for reading the file. Must not know: exports, connections.
 
 use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -175,18 +175,20 @@ impl Access {
 
     /// Reads the file again. After an error, the content stays as it was.
     pub(crate) fn reload(&mut self, path: &Path) -> anyhow::Result<()> {
-        let text = match Text::read(path, FILE_BYTES_MAX).and_then(|text| text.whole()) {
-            Err(error) if error.is_not_found() => String::new(),
-            read => read.with_context(|| {
-                format!("can not read the access file: path={}", path.display())
-            })?,
-        };
+        let text = read(path)?;
         if text != self.text {
             *self = Self::parse(text).with_context(|| {
                 format!("the access file has a mistake, correct it: path={}", path.display())
             })?;
         }
         Ok(())
+    }
+
+    /// Whether the file, valid or not, may have changed the section of this client. It has not if
+    /// it can not be read.
+    pub(crate) fn is_edited(&self, name: &ClientName, path: &Path) -> bool {
+        let known = section(&self.text, name);
+        read(path).is_ok_and(|text| known.is_empty() || section(&text, name) != known)
     }
 
     fn parse(text: String) -> anyhow::Result<Self> {
@@ -254,6 +256,30 @@ impl Access {
         );
         Ok(rest)
     }
+}
+
+/// The text of the file. One that does not exist is empty.
+fn read(path: &Path) -> anyhow::Result<String> {
+    match Text::read(path, FILE_BYTES_MAX).and_then(|text| text.whole()) {
+        Err(error) if error.is_not_found() => Ok(String::new()),
+        read => {
+            read.with_context(|| format!("can not read the access file: path={}", path.display()))
+        }
+    }
+}
+
+/// The lines under a client's heading, without empty ones and comments. `text` may be invalid.
+fn section<'a>(text: &'a str, name: &ClientName) -> Vec<&'a str> {
+    let mut lines = Vec::new();
+    let mut is_inside = false;
+    for line in text.lines().map(str::trim) {
+        if line.starts_with('[') {
+            is_inside = heading(line) == Some(name.0.as_str());
+        } else if is_inside && !line.is_empty() && !line.starts_with('#') {
+            lines.push(line);
+        }
+    }
+    lines
 }
 
 /// The name in a line `[name]`.

@@ -54,15 +54,23 @@ impl Rights {
     }
 
     /// Fails once a right in use is gone. While the file has a mistake, its last valid content
-    /// counts.
+    /// counts, unless the client's own section was edited: that may be a mistyped revocation.
     pub(crate) fn keep(&mut self, volume: &str, right: Right) -> anyhow::Result<()> {
         let mistake = self.access.reload(&self.path).err();
+        let owner = self
+            .access
+            .owner(&self.certificate)
+            .filter(|(name, _)| mistake.is_none() || !self.access.is_edited(name, &self.path));
         if let Some(error) = mistake.as_ref().filter(|_| !self.is_broken) {
-            tracing::error!("client keeps its rights for now: {error:#}");
+            if owner.is_some() {
+                tracing::error!("client keeps its rights for now: {error:#}");
+            } else {
+                tracing::error!("client's section is changed and grants nothing: {error:#}");
+            }
         }
         self.is_broken = mistake.is_some();
-        let granted =
-            self.access.owner(&self.certificate).and_then(|(_, grant)| grant.right(volume));
+
+        let granted = owner.and_then(|(_, grant)| grant.right(volume));
         self.misses = if granted >= Some(right) { 0 } else { self.misses + 1 };
         ensure!(self.misses < MISSES_MAX, "its right is gone: volume={volume} right={right}");
         Ok(())
@@ -83,10 +91,31 @@ mod tests {
             .map(|key| format!("[a]\ncertificate = '{certificate}'\n{key} = ['v']"));
         std::fs::write(&path, &write).unwrap();
         let mut rights = Rights::of(certificate, &path).unwrap();
-        for text in ["", &write, "", &write, "[", "[", "[", &read] {
+        let broken = format!("{write}\n# Another client.\n[b");
+        for text in ["", &write, "[", &write, "", &write, &broken, &broken, &broken, &read] {
             std::fs::write(&path, text).unwrap();
             rights.keep("v", Right::Write).unwrap();
         }
         assert!(rights.keep("v", Right::Write).is_err());
+    }
+
+    #[test]
+    fn a_mistyped_revocation_ends_the_right() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("access");
+        let certificate = Fingerprint::of(b"a");
+        let valid = format!("[a]\ncertificate = '{certificate}'\nwrite = ['v']\n");
+        for mistyped in [
+            valid.replace("['v']", "["),
+            valid.replace("[a]", "#[a]"),
+            format!("{valid}enabled = false"),
+            "[b".to_owned(),
+        ] {
+            std::fs::write(&path, &valid).unwrap();
+            let mut rights = Rights::of(certificate.clone(), &path).unwrap();
+            std::fs::write(&path, &mistyped).unwrap();
+            rights.keep("v", Right::Write).unwrap();
+            assert!(rights.keep("v", Right::Write).is_err(), "{mistyped}");
+        }
     }
 }

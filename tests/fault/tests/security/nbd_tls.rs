@@ -248,12 +248,12 @@ fn a_client_ends_with_its_right_and_others_go_on() -> Result<()> {
     let mut again = served.open(&server.add("web1", &["--read", "*", "--out", "again"])?)?;
     served.refuses(web1, "its certificate is not in the access file")?;
 
-    served.edit_access("[web1]", "[web1")?;
+    served.edit_access("[web1]", "[web3\n[web1]")?;
     served.refuses(&web2, "client is refused: the access file has a mistake")?;
     server.logs("client keeps its rights for now")?;
     assert!(server.spline(&["client", "ls"]).is_err());
     reads(&mut other)?;
-    served.edit_access("[web1", "[web1]")?;
+    served.edit_access("[web3\n", "")?;
 
     served.edit_access("write = [\"*\"]\nread = []", "read = [\"*\"]")?;
     assert_eq!(other.rest()?, b"");
