@@ -28,7 +28,7 @@ use spline_trust::Policy;
 use spline_types::Level;
 use spline_types::ordered::set_of;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::Path;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -111,7 +111,7 @@ pub(crate) async fn restore(
         }
         Some(path) => {
             let authorities = Vec::from_iter(keys.values().cloned());
-            let read = fs::read(path).and_then(|bytes| catalogue::read(&bytes, &authorities));
+            let read = read_file(path).and_then(|bytes| catalogue::read(&bytes, &authorities));
             (Some(read.with_context(|| format!("can not restore path={}", path.display()))?), None)
         }
         None => (None, None),
@@ -299,6 +299,13 @@ fn record_flags(state: &mut MetaState, request: Restore, now_ms: u64) -> anyhow:
     Ok(())
 }
 
+/// Reads a copy, which may be too large for [`links::read`].
+fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    links::open(File::options().read(true), path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// Reads the tables of a data directory. Works on a copy, because opening them writes.
 fn read_dir(from: &Path, copy: &Path) -> anyhow::Result<(MetadataCopy, ReadLock)> {
     let path = from.display();
@@ -375,11 +382,39 @@ fn install(state: &MetaState, dir: &Path) -> std::io::Result<()> {
     }
     remove(&dir.join(super::identity::FILE))?;
     sync_directory(dir)?;
-    fs::rename(&unfinished, dir.join(TABLES))?;
+    fs::rename(links::pin(&unfinished)?, links::pin(&dir.join(TABLES))?)?;
     sync_directory(dir)
 }
 
 fn remove(file: &Path) -> std::io::Result<()> {
-    fs::remove_file(file)
+    links::remove_file(file)
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{chown, symlink};
+
+    const NOBODY: u32 = 65_534;
+
+    #[test]
+    fn root_follows_no_link_that_appears_after_the_first_check() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+        let top = tempfile::tempdir().expect("a directory");
+        let (private, data) = (top.path().join("private"), top.path().join("data"));
+        for dir in [&private, &data] {
+            fs::create_dir(dir).expect("creates");
+        }
+        fs::write(private.join("file"), "secret").expect("writes");
+        chown(&data, Some(NOBODY), Some(NOBODY)).expect("changes");
+        symlink(&private, data.join("raft")).expect("links");
+
+        let linked = data.join("raft/file");
+        read_file(&linked).expect_err("is refused");
+        remove(&linked).expect_err("is refused");
+        assert!(private.join("file").exists());
+    }
 }

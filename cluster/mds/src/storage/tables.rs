@@ -138,13 +138,16 @@ impl Store {
     /// # Errors
     /// If the file can not be read or written, another process uses it, or its format is unknown.
     pub fn open(path: &Path) -> io::Result<Self> {
-        // The rows have the secrets of NVMe hosts. redb would create the file for all to read.
-        spline_atomic_file::links::open(
-            File::options().append(true).create(true).mode(OWNER_ONLY),
+        // The rows have the secrets of NVMe hosts. redb would create the file for all to read, and
+        // would follow a link that replaces the name during a restore by root.
+        let file = spline_atomic_file::links::open(
+            File::options().read(true).write(true).create(true).truncate(false).mode(OWNER_ONLY),
             path,
         )?;
-        let database =
-            Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(|error| {
+        let database = Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create_with_backend(FileBackend::new(file))
+            .map_err(|error| {
                 failed(&format!("can not open the tables: path={}", path.display()), error)
             })?;
         let store = Self { database };

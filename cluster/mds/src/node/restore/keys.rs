@@ -79,7 +79,7 @@ pub(super) fn certify_process(
         policy_file: None,
         local_tls: config.local_tls,
     })?);
-    Ok(std::fs::remove_dir_all(dir)?)
+    Ok(std::fs::remove_dir_all(spline_atomic_file::links::pin(&dir)?)?)
 }
 
 #[cfg(test)]

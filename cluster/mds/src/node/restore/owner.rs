@@ -11,8 +11,8 @@ use std::path::Path;
 /// Levels of directories that a data directory has at most.
 const DEPTH_MAX: u32 = 4;
 
-/// Refuses if one of these paths, or anything below, is a link that root must not follow. The
-/// database and the log open their files by name.
+/// Refuses if one of these paths, or anything below, is a link that root must not follow. Each
+/// later access checks again; this check only comes before the first change.
 ///
 /// # Errors
 /// That link, or a directory that cannot be read.
