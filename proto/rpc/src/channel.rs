@@ -6,7 +6,7 @@
 
 use crate::fault::cause_of;
 use hyper_util::rt::TokioIo;
-use spline_trust::{ExpectedServer, PeerKind, Role, Stream, Trust};
+use spline_trust::{ExpectedServer, HostDir, PeerKind, Role, Stream, Trust};
 use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
@@ -87,8 +87,9 @@ async fn dial_any(
     let mut addresses = crate::resolver::resolve(&name).await?.into_iter();
     let mut failure = io::Error::other("its name has no address");
     loop {
-        attempts
-            .extend(addresses.next().map(|address| dial(proof, &trust, address, expected.clone())));
+        attempts.extend(
+            addresses.next().map(|address| dial(proof, &trust, &name, address, expected.clone())),
+        );
         match tokio::time::timeout(HEAD_START, tokio_stream::StreamExt::next(&mut attempts)).await {
             Ok(Some(Ok(stream))) => return Ok(TokioIo::new(stream)),
             Ok(Some(Err(error))) => failure = error,
@@ -101,6 +102,7 @@ async fn dial_any(
 async fn dial(
     proof: ServerProof,
     trust: &Trust,
+    name: &str,
     address: SocketAddr,
     expected: ExpectedServer,
 ) -> io::Result<Stream> {
@@ -109,11 +111,13 @@ async fn dial(
         ServerProof::Proven => trust.connect_securely(address, expected).await?,
     };
     // Any user may take the port of a server that is down. People, also root, may call a cluster
-    // that another user runs.
+    // that another user runs, but not at an address of the cluster that this host has joined.
     let is_server = !nix::unistd::geteuid().is_root()
         && (trust.credentials().is_some() || trust.policy().is_some());
     let must_prove = proof == ServerProof::Proven
-        || (is_server && matches!(stream.peer().kind, PeerKind::Local(_)));
+        || (matches!(stream.peer().kind, PeerKind::Local(_))
+            && !stream.peer().is_proven()
+            && (is_server || trust.dir().is_some_and(|dir| is_recorded(dir, name, address))));
     // A process of root beside a server of the user who has the host's key.
     let owner_of_keys = || Some(PeerKind::Local(trust.dir()?.path().metadata().ok()?.uid()));
     if !must_prove
@@ -128,6 +132,48 @@ async fn dial(
     )))
 }
 
+/// Whether the host's directory lists this metadata server, and belongs to the servers' user. One
+/// of root's, such as a container's, does not say who runs the servers.
+fn is_recorded(dir: &HostDir, name: &str, address: SocketAddr) -> bool {
+    dir.path().metadata().is_ok_and(|found| found.uid() != 0)
+        && dir.servers().iter().any(|server| server == name || server.parse() == Ok(address))
+}
+
 fn cause(error: tonic::transport::Error) -> io::Error {
     io::Error::other(cause_of(&Status::from_error(error.into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spline_trust::Settings;
+    use std::os::unix::fs::{chown, fchown};
+
+    const SERVERS_USER: u32 = 65_533;
+    const OTHER_USER: u32 = 65_534;
+
+    #[tokio::test]
+    async fn root_accepts_only_the_servers_user_at_a_recorded_address() -> io::Result<()> {
+        if !nix::unistd::geteuid().is_root() {
+            return Ok(());
+        }
+        let dir = tempfile::tempdir()?;
+        chown(dir.path(), Some(SERVERS_USER), None)?;
+        let settings = Settings { dir: Some(dir.path().to_owned()), ..Settings::default() };
+        let trust = Trust::open(settings).expect("opens");
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let address = listener.local_addr()?;
+        let name = address.to_string();
+        let call = || dial(ServerProof::Allowed, &trust, &name, address, Role::Mds.into());
+        fchown(&listener, Some(OTHER_USER), None)?;
+        assert!(call().await.is_ok());
+
+        HostDir::new(dir.path()).set_servers(std::slice::from_ref(&name)).expect("writes");
+        assert!(call().await.is_err());
+
+        fchown(&listener, Some(SERVERS_USER), None)?;
+        assert!(call().await.is_ok());
+        Ok(())
+    }
 }
