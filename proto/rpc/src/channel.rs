@@ -143,8 +143,9 @@ fn cause(error: tonic::transport::Error) -> io::Error {
     io::Error::other(cause_of(&Status::from_error(error.into())))
 }
 
+/// Tests that need root.
 #[cfg(test)]
-mod tests {
+mod system {
     use super::*;
     use spline_trust::Settings;
     use std::os::unix::fs::{chown, fchown};
@@ -154,9 +155,6 @@ mod tests {
 
     #[tokio::test]
     async fn root_accepts_only_the_servers_user_at_a_recorded_address() -> io::Result<()> {
-        if !nix::unistd::geteuid().is_root() {
-            return Ok(());
-        }
         let dir = tempfile::tempdir()?;
         chown(dir.path(), Some(SERVERS_USER), None)?;
         let settings = Settings { dir: Some(dir.path().to_owned()), ..Settings::default() };

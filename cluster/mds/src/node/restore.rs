@@ -391,8 +391,9 @@ fn remove(file: &Path) -> std::io::Result<()> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
+/// Tests that need root.
 #[cfg(test)]
-mod tests {
+mod system {
     use super::*;
     use std::os::unix::fs::{chown, symlink};
 
@@ -400,9 +401,6 @@ mod tests {
 
     #[test]
     fn root_follows_no_link_that_appears_after_the_first_check() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let top = tempfile::tempdir().expect("a directory");
         let (private, data) = (top.path().join("private"), top.path().join("data"));
         for dir in [&private, &data] {

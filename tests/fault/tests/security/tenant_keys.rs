@@ -86,7 +86,9 @@ fn a_clone_awaits_its_encryption_also_after_a_cancel_and_its_schedule_waits() ->
 
 #[test]
 fn older_volumes_are_encrypted_after_the_key_the_trash_and_a_cancel() -> Result<()> {
-    let cluster = with_tenant("1G")?;
+    let mut cluster = with_tenant("1G")?;
+    // This gateway could finish a move before the move is cancelled.
+    cluster.gateway.kill9()?;
     let host = host(&cluster)?;
     create(&cluster, "acme/old")?;
     create(&cluster, "acme/deleted")?;
