@@ -175,7 +175,8 @@ async fn a_mistyped_host_nqn_is_refused_but_a_denial_may_be_repeated() {
 
 #[tokio::test]
 async fn each_new_host_gets_a_secret_of_its_own_by_default() {
-    let (mut lab, mut nvme) = with_volume(config()).await;
+    let (mut lab, mut nvme) =
+        with_volume(Config { down_after: Duration::from_secs(3), ..config() }).await;
     let mut portal = Portal::start(&lab, 1).await;
     nvme.export(export(&[1])).await.expect("has a host without a secret");
 
