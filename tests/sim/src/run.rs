@@ -84,9 +84,8 @@ fn set_up(seed: u64) -> Rc<Cluster> {
         sectors::halve();
     }
 
-    if plan.has_sites || plan.limits_tenant() {
-        spline_trust::install(spline_trust::Trust::simulated(Default::default()));
-    }
+    // The simulated kernel does not tell who owns a socket, so local connections would be refused.
+    spline_trust::install(spline_trust::Trust::simulated(Default::default()));
 
     if plan.has_rdma {
         crate::rdma::install();
