@@ -228,7 +228,11 @@ impl MetaState {
         self.require_format(Level::MANAGED, what)
     }
 
-    fn require_format(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+    /// Refuses `what` while the metadata must stay readable for a build below this level.
+    ///
+    /// # Errors
+    /// `Precondition`, with the remedy.
+    pub fn require_format(&self, needed: Level, what: &str) -> Result<(), Refusal> {
         self.ensure_reached(self.format_level(), needed, what)
     }
 

@@ -58,7 +58,8 @@ pub(crate) async fn add(
             ));
         }
         TokenRole::Scraper => {
-            let has_level = |it: &MetaState| it.require_level(Level::SCRAPER_TOKENS, "a scraper");
+            // `spline init` adds one before the first chunkservers give the cluster its level.
+            let has_level = |it: &MetaState| it.require_format(Level::SCRAPER_TOKENS, "a scraper");
             context.meta_log.read(has_level).await??;
         }
         _ if prefix.is_empty() => {}

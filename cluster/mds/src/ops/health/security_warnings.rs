@@ -31,7 +31,7 @@ impl Condition {
             return;
         }
 
-        let has_level = view.state.level() >= Level::SCRAPER_TOKENS;
+        let has_level = view.state.format_level() >= Level::SCRAPER_TOKENS;
         let first = if has_level { "" } else { "finish the upgrade, " };
         let text = format!(
             "metrics were read without a valid token from {} in the last 10 minutes, so the series \
