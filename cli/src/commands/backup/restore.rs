@@ -67,7 +67,7 @@ pub(crate) struct RestoreFlags {
     #[arg(long, requires = "in_place")]
     force: bool,
     /// Has no effect: a restore needs no key
-    #[arg(long, hide = true, value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     #[expect(dead_code, reason = "scripts of released versions pass it")]
     key_dir: Option<String>,
     /// Make the volume larger than the backup
