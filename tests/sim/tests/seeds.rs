@@ -134,7 +134,7 @@ fn writes_to_encrypted_volumes_keep_their_edges_and_the_run_repeats_exactly() {
 #[test]
 fn no_local_read_is_stale_after_a_takeover_or_a_failed_write() {
     reach(600, &["path.local_read", "path.grant_wait", "step.CutOffAndMigrate"]);
-    reach(681, &["path.local_read", "step.FailWrites", "request.unavailable"]);
+    reach_with([606, 786], &["path.local_read", "step.FailWrites", "request.unavailable"]);
 }
 
 /// These seeds have found no bug.
