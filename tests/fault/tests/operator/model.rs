@@ -128,7 +128,8 @@ impl Model {
                 if let Some(volume) = self.volumes.get_mut(name).filter(|it| it.owner == TENANT) {
                     match setting.split_once('=') {
                         Some(("protected", is)) => volume.imposed.is_protected = is == "true",
-                        _ => volume.imposed.is_limited = true,
+                        Some(("iops", _)) => volume.imposed.is_limited = true,
+                        _ => {}
                     }
                 }
             }
